@@ -280,9 +280,10 @@ class Database:
                 f"SELECT key, max(revision) FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at} GROUP BY key"
             ).fetchall()
         )
+        cursor.execute(f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE {_past(at)}")  # parsed once for all views
         for view, select in self._views.items():
             plugin = self._owners[view]
-            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else _past(view, at)
+            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else f"tauraft_past({literal(view)})"
             cursor.execute(_view(view, select.format(source=source), temporary=True))
         for name, select in self._short.items():
             cursor.execute(_view(name, select, temporary=True))
@@ -475,17 +476,16 @@ def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
     return row
 
 
-def _past(view: str, revision: int) -> str:
-    """Return an SQL row source with the rows that one view had at ``revision``.
+def _past(revision: int) -> str:
+    """Return an SQL row source with the rows that the view named ``wanted`` had at ``revision``.
 
     Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
     """
-    name = literal(view)
-    later = f"FROM internal.changes WHERE view = {name} AND revision > {revision} GROUP BY key"
+    later = f"FROM internal.changes WHERE view = wanted AND revision > {revision} GROUP BY key"
     unchanged = (
-        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = {name}"
+        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
     )
-    undone = f"SELECT {name}, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
+    undone = f"SELECT wanted, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
     return f"({unchanged} UNION ALL {undone})"
 
 
