@@ -602,21 +602,25 @@ class Nemesis:
             for node in self.world.nodes:
                 node.start()
 
-    async def _join(self, node: SimulatedNode) -> None:
+    async def _join(self, node: SimulatedNode, own_sessions: tuple[str, ...] = ()) -> None:
         async with self.world.client(home=node) as client:
             await client.opened()
+            own_sessions += (f"session {client.connector.session.id}",)
             while True:
                 try:
                     await client.submit(Join("workers", node.peer_id))
                     return
                 except MemberExists as error:
-                    if str(error).endswith(f"session {client.connector.session.id}"):
+                    if str(error).endswith(own_sessions):
                         return  # an attempt that timed out has taken effect
                     raise AssertionError(f"{node.peer_id} meets its own last process: {error}") from error
                 except TauraftError:
                     if any(client.connector.session.id in workload.revoked for workload in self.workloads[:1]):
-                        return  # another fault has ended its session, and this client opens no second one
+                        return  # another fault has ended its session on purpose
+                    if client.is_lost:
+                        break
                     await trio.sleep(0.1)
+        await self._join(node, own_sessions)  # another fault, such as a slow disk, has outlasted the session
 
     # The network.
 
