@@ -1,5 +1,6 @@
 """Tests the warning about a message that is taken for its answer, and the errors for misplaced parentheses."""
 
+import linecache
 import runpy
 from dataclasses import dataclass
 
@@ -49,6 +50,12 @@ def run_twice(source, tmp_path):
 )
 def test_testing_a_new_message_warns_once(source, tmp_path, caplog):
     run_twice(source, tmp_path)
+    assert caplog.text.count("as a truth value") == 1
+
+
+def test_another_programs_text_is_not_taken_for_the_source_of_an_exec(tmp_path, caplog, monkeypatch):
+    monkeypatch.setitem(linecache.cache, "<string>", (5, None, ["pass\n"], "<string>"))
+    run_twice("exec('if Till.total(): other = 1')", tmp_path)
     assert caplog.text.count("as a truth value") == 1
 
 
