@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from importlib import import_module, metadata
 from typing import Any, Final
 
@@ -27,6 +28,9 @@ def prepare(host: Any, discovery: Any) -> None:
     from tauraft.mesh.directory import check_discovery  # an older py-libp2p may lack what this imports
 
     import_module("tauraft.mesh.transport")
+    # py-libp2p imports this when its first connection ends, and the host stops if no descriptor is free at that moment.
+    with suppress(ImportError):  # a later version may not have the module
+        import_module("libp2p.utils.connection_shutdown")
     if host is None:
         return
     if not isinstance(host, IHost):
