@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import marshal
 import os
 import subprocess
 import sys
@@ -38,13 +39,18 @@ def command_of_demo_node(folder):
     return start.call_args.args[0]
 
 
-def command_of_spawned_job(folder):
-    return spawned_call.command(sys.executable, 3, 4, 5)
-
-
-@pytest.mark.parametrize("command_of", [command_of_demo_node, command_of_spawned_job])
-def test_a_child_interpreter_does_not_import_from_the_working_directory(tmp_path, command_of):
+def test_a_demo_node_does_not_import_from_the_working_directory(tmp_path):
     (tmp_path / "queue.py").write_text("raise SystemExit(7)", "utf-8")
-    command = command_of(tmp_path)
+    command = command_of_demo_node(tmp_path)
     interpreter = command[: command.index("-c")]
     assert subprocess.run([*interpreter, "-c", "import queue"], cwd=tmp_path, check=False).returncode == 0
+
+
+def test_a_spawned_job_does_not_import_from_the_working_directory(tmp_path):
+    for name in sys.stdlib_module_names:
+        (tmp_path / f"{name}.py").write_text("print('imported', __name__)", "utf-8")
+    (tmp_path / "request").write_bytes(marshal.dumps([os.path.abspath(entry) for entry in sys.path]))
+    with (tmp_path / "request").open("rb") as request:
+        command = spawned_call.command(sys.executable, 0, 1, 2)
+        command = [part.replace("; main(", "; print('ready'); sys.exit(); main(") for part in command]
+        assert subprocess.check_output(command, stdin=request, cwd=tmp_path) == b"ready\n"
