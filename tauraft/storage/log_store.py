@@ -41,7 +41,8 @@ class LogCorrupt(StorageError, DataDirectoryError):
             f"{path}: {what}{place}. Nothing was changed. Do not delete a segment of the log: a sole member could then "
             "start without its last writes, and repeat fencing tokens. If other members of the cluster have the "
             "log, move the namespace's folder away and start again; the node rejoins as a new member. If this was the "
-            "last member, keep the folder: its snapshots are Parquet files from which the data can still be read."
+            "last member, run `tauraft set-aside` and restore a backup. Without a backup, keep the folder: if it has a "
+            "snapshot, the data up to that point can still be read from its Parquet files."
         )
         self.path = path
         self.offset = offset
