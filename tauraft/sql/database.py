@@ -280,7 +280,7 @@ class Database:
                 f"SELECT key, max(revision) FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at} GROUP BY key"
             ).fetchall()
         )
-        cursor.execute(f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE {_past(at)}")  # parsed once for all views
+        cursor.execute(_past_macro(at))  # parsed once for all views
         for view, select in self._views.items():
             plugin = self._owners[view]
             source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else f"tauraft_past({literal(view)})"
@@ -476,8 +476,8 @@ def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
     return row
 
 
-def _past(revision: int) -> str:
-    """Return an SQL row source with the rows that the view named ``wanted`` had at ``revision``.
+def _past_macro(revision: int) -> str:
+    """Return the SQL that defines ``tauraft_past(name)`` as the rows that one view had at ``revision``.
 
     Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
     """
@@ -486,7 +486,7 @@ def _past(revision: int) -> str:
         f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
     )
     undone = f"SELECT wanted, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
-    return f"({unchanged} UNION ALL {undone})"
+    return f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE ({unchanged} UNION ALL {undone})"
 
 
 def _unreadable(plugin: str, revision: int) -> str:
