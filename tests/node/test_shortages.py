@@ -10,7 +10,6 @@ import socket
 import threading
 from types import SimpleNamespace
 from unittest import mock
-from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -250,7 +249,7 @@ def test_a_background_task_pauses_even_if_a_test_has_replaced_asyncio_sleep(monk
         async with asyncio.timeout(0.01):
             await AsyncTasks().pause(60)
 
-    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    monkeypatch.setattr(asyncio, "sleep", mock.AsyncMock())
     with pytest.raises(TimeoutError):
         asyncio.run(pause())
 
