@@ -66,7 +66,10 @@ def bytes_to_json(value: bytes, name: str = "value") -> dict[str, str | None]:
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Iterable[object]]) -> str:
-    """Format rows as a text table. On a terminal, long cells wrap, and control codes other than colours are escaped."""
+    """Format rows as a text table. No cell is cut off.
+
+    On a terminal, long cells wrap, and control codes other than colours are escaped.
+    """
     from rich.console import Console
     from rich.table import Column, Table
 
