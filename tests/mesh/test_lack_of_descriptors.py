@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.cluster.nodes import free_port
 from tests.project.fresh_process import in_fresh_process
 
 pytestmark = pytest.mark.slow
@@ -24,17 +25,16 @@ async def main():
 trio.run(main)
 """
 MEMBER = """
-import socket, subprocess, sys, time
+import os, subprocess, sys, time
 import tauraft
 from tests.shortages import without_descriptors
 
-with socket.create_server(("127.0.0.1", 0)) as probe:
-    port = probe.getsockname()[1]
+os.environ["XDG_STATE_HOME"] = input()
 with (
     subprocess.Popen([sys.executable, "-c", {peer!r}], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as peer,
-    tauraft.Cluster("/raft/app", data_dir=input(), discovery=[], expect=1, libp2p=f"127.0.0.1:{{port}}") as cluster,
+    tauraft.Cluster("/raft/app", discovery=[], expect=1, libp2p="127.0.0.1:{port}") as cluster,
 ):
-    print(f"/ip4/127.0.0.1/tcp/{{port}}/p2p/{{cluster.peer_id}}", file=peer.stdin, flush=True)
+    print(f"/ip4/127.0.0.1/tcp/{port}/p2p/{{cluster.peer_id}}", file=peer.stdin, flush=True)
     assert peer.stdout.readline() == "connected\\n"
     with without_descriptors():
         peer.kill()
@@ -45,4 +45,4 @@ with (
 
 
 def test_the_first_disconnection_of_a_process_needs_no_descriptor(tmp_path):
-    assert in_fresh_process(MEMBER.format(peer=PEER), str(tmp_path)) == "b'hello'\n"
+    assert in_fresh_process(MEMBER.format(peer=PEER, port=free_port()), str(tmp_path)) == "b'hello'\n"
