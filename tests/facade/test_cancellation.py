@@ -291,3 +291,19 @@ def test_an_interrupt_at_each_line_of_release_leaves_nothing_held(
             if not interrupter.where:
                 return
     raise AssertionError("it never came to its end")
+
+
+@pytest.mark.parametrize("kind", ["lock", "ttl", "lock_all", "member"])
+def test_closing_frees_a_hold_whose_exit_was_interrupted_before_its_first_line(host: MachineHost, kind: str) -> None:
+    def interrupt_exit(frame: FrameType, event: str, argument: Any) -> None:
+        if frame.f_code.co_name == "__exit__":
+            raise TimeLimitExceeded
+
+    take, wanted = KINDS[kind]
+    with blocking(host) as other:
+        with blocking(host) as cluster:
+            block = take(cluster)
+            block.__enter__()
+            with pytest.raises(TimeLimitExceeded), traced_by(interrupt_exit):
+                block.__exit__(None, None, None)
+        take_and_give_back(other, wanted, "the call of __exit__")
