@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Any
 
+import anyio
 import pytest
 import trio
 
@@ -350,6 +351,27 @@ async def test_a_coroutine_function_is_a_task_and_a_plain_one_runs_on_a_thread(h
         (row,) = await cluster.schedules.history("bad")
         assert (row.state, row.error) == ("FAILED", "ValueError: text")
         assert await cluster.schedules.next("bad")
+
+
+@on_both_backends
+async def test_a_plain_function_of_an_async_cluster_can_wait_for_its_loss_with_an_event(host: MachineHost) -> None:
+    began, woken = threading.Event(), threading.Event()
+    cluster = awaited(host)
+
+    @cluster.cron("@every 1d", name="plain")
+    def plain(tick: tauraft.AsyncTick) -> None:
+        event = threading.Event()
+        tick.lost.add_callback(event.set)
+        began.set()
+        if event.wait(10):
+            woken.set()
+
+    async with cluster:
+        await cluster.schedules.trigger("plain")
+        assert await anyio.to_thread.run_sync(began.wait, 5)
+        assert not woken.is_set()
+        await cluster.schedules.cancel("plain")
+        assert await anyio.to_thread.run_sync(woken.wait, 5)
 
 
 @on_both_backends
