@@ -376,8 +376,6 @@ async def test_a_plain_function_of_an_async_cluster_can_wait_for_its_loss_with_a
 
 @on_both_backends
 async def test_a_coroutine_is_cancelled_when_it_is_replaced_or_past_its_time_out(host: MachineHost) -> None:
-    import anyio
-
     cancelled: list[str] = []
     began = {"replaced": anyio.Event(), "late": anyio.Event()}
     cluster = awaited(host)
@@ -412,8 +410,6 @@ def test_closing_cancels_what_runs_and_nothing_runs_afterwards(
     host: MachineHost, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 ) -> None:
     async def story() -> None:
-        import anyio
-
         began, cancelled = anyio.Event(), []
         cluster = awaited(host)
 
@@ -438,8 +434,6 @@ def test_closing_cancels_what_runs_and_nothing_runs_afterwards(
 
 async def over(cluster: Any, job: str) -> None:
     """Wait until every tick in the job's history has finished."""
-    import anyio
-
     with anyio.fail_after(10):
         while True:
             rows = await cluster.schedules.history(job)
@@ -450,8 +444,6 @@ async def over(cluster: Any, job: str) -> None:
 
 @on_both_backends
 async def test_a_cluster_may_be_closed_from_a_function_that_it_runs(host: MachineHost) -> None:
-    import anyio
-
     cluster = await awaited(host).start()
 
     @cluster.cron("@every 1d", name="job")
