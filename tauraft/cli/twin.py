@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
@@ -25,7 +26,7 @@ def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str
 
     By default, it is written to _blocking.py in the same directory.
     """
-    from tauraft.twin import NoTwin, blocking
+    from tauraft.twin import NoTwin, blocking, prose
 
     destination = destination or source.with_name("_blocking.py")
     if destination.resolve() == source.resolve():
@@ -39,7 +40,10 @@ def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str
             )
         pairs.append((module, own))
     try:
-        text = blocking(source.read_text(encoding="utf-8"), source.name, command="tauraft twin", twins=pairs)
+        generate = partial(
+            blocking, source.read_text(encoding="utf-8-sig"), source.name, command="tauraft twin", twins=pairs
+        )
+        text = generate()
     except (NoTwin, SyntaxError) as error:
         raise click.ClickException(str(error)) from error
     except UnicodeDecodeError as error:
@@ -48,7 +52,9 @@ def twin(source: Path, destination: Path | None, check: bool, imports: tuple[str
         destination.write_text(text, encoding="utf-8")
         click.echo(f"{destination} is the twin of {source}")
         return 0
-    if not destination.exists() or destination.read_text(encoding="utf-8") != text:
+    # Upgrading tauraft must not fail a plugin's CI because of the wording of a comment. Changed data does fail it.
+    current = text, generate(convert_prose=prose.convert_as_before)
+    if not destination.exists() or destination.read_text(encoding="utf-8") not in current:
         print_error("not-current", f"{destination} is out of date with {source}; run `tauraft twin {source}`")
         return 1
     click.echo(f"{destination} is current")

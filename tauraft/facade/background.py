@@ -38,7 +38,7 @@ class AsyncBackground:
         running, the new instance's ``on_start`` is scheduled at once.
         """
         if not (isinstance(kind, type) and issubclass(kind, AsyncBackgroundWork)):
-            raise TypeError(f"expected a subclass of tauraft.handle.AsyncBackgroundWork, got {kind!r}")
+            raise TypeError(f"expected a subclass of tauraft.handle.{AsyncBackgroundWork.__name__}, got {kind!r}")
         work: W | None = self._instances.get(kind)
         if work is not None or not create:
             return work

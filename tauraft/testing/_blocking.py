@@ -77,7 +77,7 @@ class MemoryCluster(Cluster):
         that code waits for the cluster. So that code may hang on purpose, time passes without it after 5 real seconds
         or its own timeout, and after 1 second if it waits on an event or a queue.
 
-        Tasks cannot run while this call blocks their event loop. To let the jobs of an cluster run, call it in a
+        Tasks cannot run while this call blocks their event loop. To let the jobs of an async cluster run, call it in a
         worker thread, for example with ``to_thread``.
 
         Raises ``ValueError`` if ``seconds`` is negative.

@@ -270,7 +270,7 @@ async def go(thing: AsyncThing) -> int:  # await it
         "# Generated from thing.py by `python -m tauraft.twin`; change that file, not this one.",
         '"""Await ``Thing``: ``thing.go()``."""',
         "",
-        "def go(thing: Thing) -> int:  # it",
+        "def go(thing: Thing) -> int:  # await it",
         "    with thing as one:",
         "        for item in one:",
         "            return (",

@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.fencing.handle by `python -m tauraft.twin`; change that file, not this one.
 """Fenced commands, each of which is sent in one transaction with a check that a fencing token is still valid.
 
-A handle that only submits commands and queries accepts an ``Fenced`` in place of the cluster object:
+A handle that only submits commands and queries accepts a ``Fenced`` in place of the cluster object:
 ``KV(Fenced(cluster, hold.token))``.
 
 The sync version, ``_blocking.py``, is generated from this file.

@@ -39,7 +39,7 @@ class Background:
         running, the new instance's ``on_start`` is scheduled at once.
         """
         if not (isinstance(kind, type) and issubclass(kind, BackgroundWork)):
-            raise TypeError(f"expected a subclass of tauraft.handle.BackgroundWork, got {kind!r}")
+            raise TypeError(f"expected a subclass of tauraft.handle.{BackgroundWork.__name__}, got {kind!r}")
         work: W | None = self._instances.get(kind)
         if work is not None or not create:
             return work

@@ -1,7 +1,7 @@
 # Generated from tauraft.facade.primitives by `python -m tauraft.twin`; change that file, not this one.
 """``Primitives``, the base class of ``Cluster`` and ``Client``, with everything that both offer.
 
-Such an object is an ``Holder`` (``tauraft.handle``): it submits commands, runs queries, tracks holds and runs
+Such an object is a ``Holder`` (``tauraft.handle``): it submits commands, runs queries, tracks holds and runs
 background work. All its I/O goes through its ``Caller``. An accessor such as ``cluster.lock("x")`` only constructs
 a handle, ``Lock(cluster, "x")``, so a third party's handles work in the same way as the bundled ones.
 
@@ -486,7 +486,7 @@ class Primitives(With):
         - ``reentrant`` lets the same ``task``, ``thread`` or ``session`` acquire the lock again without blocking.
         - ``priority`` orders the waiters, highest first. Equal priorities are served in order of arrival.
         - ``reason`` is shown to waiters and in SQL.
-        - ``on_loss`` says what happens to an block when its hold is lost: ``cancel`` cancels the block, and
+        - ``on_loss`` says what happens to an async block when its hold is lost: ``cancel`` cancels the block, and
           ``signal`` only sets ``hold.lost``.
         """
         make = partial(
