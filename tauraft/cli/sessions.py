@@ -43,7 +43,7 @@ def end(target: Target, session_id: int) -> int:
 
     The session is revoked at once: it cannot be renewed, and acquires nothing new. Its client may rely on its locks
     until the session's TTL runs out, so others get them only then. The command does not wait for that. A client that is
-    still running opens a new session. This needs cluster level 4.
+    still running opens a new session.
     """
     from tauraft.protocol.operators import RevokeSession
 

@@ -1,9 +1,9 @@
 """Sends a cluster object's calls to the engine and waits for the results.
 
-``AsyncCaller`` waits in tasks, and its sync version ``Caller`` waits in threads. ``CallerCore`` has the logic that they
-share: what is sent, when it is sent, and how it is cancelled.
+The async version waits in tasks, and the sync version waits in threads. ``CallerCore`` has the logic that they share:
+what is sent, when it is sent, and how it is cancelled.
 
-The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from the async version.
 """
 
 from __future__ import annotations

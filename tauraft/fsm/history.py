@@ -28,7 +28,7 @@ class KeepsHistory:
                     yield (self.finished, revision), (self.builds, name)
 
     tauraft evicts history when the state approaches its quota, and when a command of any plugin would otherwise be
-    refused. The mixin takes effect from cluster level 4 on.
+    refused.
 
     The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
     it to a plugin that a cluster already runs, make a new version of the state machine.

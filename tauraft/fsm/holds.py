@@ -82,8 +82,7 @@ class IssuesTokens:
     plugin's expired token. A write with that expired token would then be accepted.
 
     The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
-    it to a plugin that a cluster already runs, make a new version of the state machine. The mixin takes effect from
-    cluster level 3 on.
+    it to a plugin that a cluster already runs, make a new version of the state machine.
 
     If the cluster suspends your plugin because of a bug, writes that are fenced with your tokens fail.
     """

@@ -35,7 +35,7 @@ class Index(Generic[T, K, V]):
     key may have. Lookups return ``(key, row)`` pairs of the table, sorted by value and then by key.
 
     ``value_of`` must depend on nothing but the row. If it returns None, or a tuple that contains None, the row is left
-    out of the index. Looking up such a value finds nothing. The tuples, and such lookups in commands, need cluster level 5.
+    out of the index. Looking up such a value finds nothing.
 
     With ``unique=True``, writing a second row with the same value raises ``Refused`` with the code ``not-unique``. To
     swap the values of two rows, remove one row first, and store it again last.

@@ -206,7 +206,6 @@ class _TenureMaker(Protocol):
 
         The command takes effect before anything that this cluster object begins afterwards, including the release of a
         lock. The guarantees describe the limits. ``close()`` waits up to 2 s for the command to be applied.
-        Below cluster level 5, a thread without an event loop may pause here for up to 1 s, while a backlog shrinks.
         """
 
 

@@ -4,7 +4,7 @@
 Each wait is a single command that blocks in the cluster, and one commit wakes all waiters. A wait that ends early, by a
 timeout, a cancellation or Ctrl-C, is withdrawn. Each class documents how that affects the other waiters.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ An id is never issued twice. ``next`` takes ids from a block that the handle has
 The unused ids of a block are lost when the process exits, so there may be gaps. After a restore, a recovery or the
 healing of a split brain, ids jump to about 2 * 10**15, so that they cannot repeat earlier ones.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations
@@ -23,8 +23,7 @@ MAX_BLOCK = 100_000
 class AsyncCounter:
     """A named 64-bit counter that starts at 0. Creating the handle does no I/O, and tasks and threads may share it.
 
-    A counter whose value is 0 takes no space. For this, every member must run a tauraft version newer than 0.3.0
-    (cluster level 3).
+    A counter whose value is 0 takes no space.
     """
 
     def __init__(self, cluster: AsyncSubmitter, name: str) -> None:

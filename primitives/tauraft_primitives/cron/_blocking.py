@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.cron.handle by `python -m tauraft.twin`; change that file, not this one.
 """The handle that manages the cluster's cron jobs and reads their history. ``runner.py`` runs the jobs' functions.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations
@@ -89,8 +89,7 @@ class Schedules:
 
         The options that you omit get their defaults. To change some options and keep the others, call ``update``.
 
-        The job is run by processes that have a function decorated with ``cluster.cron(None, name=...)``. ``function``,
-        ``args``, ``start``, ``end`` and ``run_now`` need cluster level 4.
+        The job is run by processes that have a function decorated with ``cluster.cron(None, name=...)``.
 
         At most 1,000 runs of a job can wait for a process, even with ``overlap="allow"``.
 
@@ -132,8 +131,8 @@ class Schedules:
         The options are ``spec`` and the keyword arguments of ``put``, except ``run_now``. If two processes change
         different options at the same time, both changes take effect. Raises ``Refused`` if the job does not exist.
 
-        This needs cluster level 4. A job that is declared with a schedule in ``cluster.cron`` gets that declaration
-        back when the next process starts.
+        A job that is declared with a schedule in ``cluster.cron`` gets that declaration back when the next process
+        starts.
         """
         command = update_command(name, changes)
         self._after_declarations()
@@ -187,8 +186,7 @@ class Schedules:
         """Cancel the running and waiting ticks of the job called ``name``, and return how many there were.
 
         Pass ``scheduled_at`` to cancel only one tick. A cancelled tick is not retried, and the job's later ticks run as
-        usual. The call does not wait for a function to stop. It needs cluster level 4, and raises ``Refused`` if the
-        job does not exist.
+        usual. The call does not wait for a function to stop. It raises ``Refused`` if the job does not exist.
         """
         return self._do(Cancel(name, optional_micros(scheduled_at, "scheduled_at")))
 
@@ -197,7 +195,7 @@ class Schedules:
 
         Call this after all jobs have been declared with ``cluster.cron``, to remove those that the code no longer has.
         If a running process still has a job's function, as it may during a deployment, the job is deleted when the last
-        such process closes. Jobs that were created with ``function=`` are left alone. This needs cluster level 4.
+        such process closes. Jobs that were created with ``function=`` are left alone.
         """
         check_name_or_empty(prefix, "prefix")
         self._after_declarations()
@@ -209,8 +207,8 @@ class Schedules:
     def delete(self, name: str, *, with_history: bool = False) -> bool:
         """Delete the job called ``name``, and return whether it existed.
 
-        A run in progress continues. The job's history is kept, unless you pass ``with_history=True``. That option needs
-        cluster level 4, and also works for a job that was deleted earlier.
+        A run in progress continues. The job's history is kept, unless you pass ``with_history=True``. That option also
+        works for a job that was deleted earlier.
         """
         existed = self._do(Delete(name, with_history))
         if (cron := self._holder.background(Cron, create=False)) is not None:

@@ -4,7 +4,7 @@
 The cluster keeps an outcome until a process reports that it has called the callback. An outcome therefore reaches a
 callback at least once, whichever process dies.
 
-The sync version, ``_blocking_callbacks.py``, is generated from this file.
+The sync version, ``_blocking_callbacks.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ adds ``Take`` and ``Report``, which handle several runs at once. Level 6 knows i
 The results that arrive while a ``Report`` is in flight share the next one, so no result waits for a batch to fill. A result
 is resent until the cluster answers, also in a later session. The cluster decides whether it still counts (SAFETY 88).
 
-The sync version, ``_blocking_protocol.py``, is generated from this file.
+The sync version, ``_blocking_protocol.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ this process as a runner. It then requests ticks in a loop, one blocking command
 When the cluster object closes, it stops accepting ticks (``on_closing``). Running functions may finish and report their
 outcome while the session lasts.
 
-The sync version, ``_blocking_runner.py``, is generated from this file.
+The sync version, ``_blocking_runner.py``, is generated from the async version.
 """
 
 from __future__ import annotations

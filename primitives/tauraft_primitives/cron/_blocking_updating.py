@@ -4,7 +4,7 @@
 One ``Update`` usually suffices. If the state machine cannot merge the changes, its answer has the job's options, and the
 caller merges them into a ``Put``. A retried HTTP request gets the same answer, and so builds the same ``Put``.
 
-The sync version, ``_blocking_updating.py``, is generated from this file.
+The sync version, ``_blocking_updating.py``, is generated from the async version.
 """
 
 from __future__ import annotations

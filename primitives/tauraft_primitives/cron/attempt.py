@@ -10,7 +10,7 @@ it. ``AsyncTick.lost`` is then set, a coroutine function is cancelled, and a chi
 The function of a lost run may have returned early. Its outcome therefore counts only if it has lost nothing but its
 session, and has never learned of that (SAFETY 88).
 
-The sync version, ``_blocking_attempt.py``, is generated from this file.
+The sync version, ``_blocking_attempt.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 It does so if it may still have a result of the last attempt (SAFETY 88), or if the repeat could freeze a voter that the
 quorum needs (SAFETY 89). This process supplies what it sees, and the cluster knows where the last attempt ran.
 
-The sync version, ``_blocking_repeats.py``, is generated from this file.
+The sync version, ``_blocking_repeats.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ a repeat has to wait, ``attempt.py`` calls the function, and ``protocol.py`` cho
 A thread cannot be stopped. One that outlives its run is *left over*, and counts only against its own job and function.
 A close waits for it only until ``STOP_S`` after its run was lost.
 
-The sync version, ``_blocking_runs.py``, is generated from this file.
+The sync version, ``_blocking_runs.py``, is generated from the async version.
 """
 
 from __future__ import annotations

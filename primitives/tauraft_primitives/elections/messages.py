@@ -114,7 +114,7 @@ class TenureEnds(Command[None], fsm=ELECTIONS, by_timer=True):
 class EndDelay(Checked, Command[bool], fsm=ELECTIONS, level=4, by_operator=True, touches="name"):
     """Stop waiting for the last leader's ``min_tenure``, and return whether the election was waiting for it.
 
-    This never ends a term. It needs cluster level 4.
+    This never ends a term.
     """
 
     name: Name

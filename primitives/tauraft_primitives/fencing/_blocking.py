@@ -4,7 +4,7 @@
 A handle that only submits commands and queries accepts a ``Fenced`` in place of the cluster object:
 ``KV(Fenced(cluster, hold.token))``.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

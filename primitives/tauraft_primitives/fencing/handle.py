@@ -3,7 +3,7 @@
 A handle that only submits commands and queries accepts an ``AsyncFenced`` in place of the cluster object:
 ``AsyncKV(AsyncFenced(cluster, hold.token))``.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 A membership is a hold (``tauraft.holds``) and lasts as long as the session. If the session is lost, the member rejoins
 automatically in the next session.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Keys are strings and values are bytes. A string passed as a value is stored as U
 anything is sent. All pages of one ``keys`` or ``items`` listing come from the same revision, and without ``limit`` all
 pages are fetched. ``watch`` turns changed rows into events (``tauraft.events``).
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

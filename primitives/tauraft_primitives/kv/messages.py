@@ -186,8 +186,7 @@ class DeleteRange(Command[int], fsm=KV, touches=lambda delete: [Prefix.covering(
     """Delete the keys with ``low <= key < high``, and return how many were deleted.
 
     If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. The
-    command raises ``TooLarge`` if the values to delete total more than ``most_bytes``. That field needs cluster level
-    3.
+    command raises ``TooLarge`` if the values to delete total more than ``most_bytes``.
     """
 
     low: str

@@ -8,7 +8,7 @@ which accepts it with ``adopt``.
 
 If a caller is cancelled or interrupted before it receives its lease, the engine revokes the lease.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

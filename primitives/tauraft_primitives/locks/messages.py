@@ -175,8 +175,8 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="
 
     If ``token`` is set, only that hold is broken, and ``NotHolder`` is raised if the lock has changed hands.
 
-    From cluster level 4 on, breaking a lock that is in its ``lock_delay`` ends the delay, and returns the token of the
-    lost hold, or 0 if that is unknown. This happens only if ``token`` is None or ``NO_HOLDER`` (SAFETY 72).
+    Breaking a lock that is in its ``lock_delay`` ends the delay, and returns the token of the lost hold, or 0 if that
+    is unknown. This happens only if ``token`` is None or ``NO_HOLDER`` (SAFETY 72).
     """
 
     name: Name

@@ -160,8 +160,6 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
 
     ``put_many`` passes the bodies of further items in ``more``. Those items have the same options as the first. They
     get the revisions that follow the first item's, and ids from ``generated_id``.
-
-    To use ``more``, every member must run a tauraft version newer than 0.3.0 (cluster level 3).
     """
 
     queue: Name

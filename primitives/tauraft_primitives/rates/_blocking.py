@@ -4,7 +4,7 @@
 Buckets refill in cluster time, which never jumps and which stops while there is no quorum. A wait that is cancelled or
 times out consumes no tokens.
 
-The sync version, ``_blocking.py``, is generated from this file.
+The sync version, ``_blocking.py``, is generated from the async version.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ Any thread, and a signal handler, may start or close the cluster object or ask f
 deadlock in a signal handler, so this module uses none. Instead, a caller claims each step, such as starting one piece
 of work, with an atomic ``dict.setdefault``. Each step thus runs at most once per start of the cluster object.
 
-The sync version, ``tauraft/facade/_blocking/background.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/background.py``, is generated from the async version.
 """
 
 from __future__ import annotations

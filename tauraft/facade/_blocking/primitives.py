@@ -7,7 +7,7 @@ a handle, ``Lock(cluster, "x")``, so a third party's handles work in the same wa
 
 A handle's module is imported when it is first used (``tauraft.__getattr__``), which shortens the start of a program.
 
-The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from this file.
+The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from the async version.
 """
 
 from __future__ import annotations
@@ -487,7 +487,7 @@ class Primitives(With):
         - ``priority`` orders the waiters, highest first. Equal priorities are served in order of arrival.
         - ``reason`` is shown to waiters and in SQL.
         - ``on_loss`` says what happens to an async block when its hold is lost: ``cancel`` cancels the block, and
-          ``signal`` only sets ``hold.lost``.
+          ``signal`` only sets ``hold.lost``. Blocking code is never interrupted, and must call ``hold.check()``.
         """
         make = partial(
             tauraft.Lock,
@@ -562,14 +562,14 @@ class Primitives(With):
           ``InvalidSpec``, whose ``field`` names the wrong part.
         - ``timezone`` is the zone of a cron line.
         - ``start`` and ``end`` limit when runs are scheduled, and an interval is counted from ``start``. ``run_now``
-          adds one run when the job is first created. These three and ``on_failure`` need cluster level 4.
+          adds one run when the job is first created.
         - ``process="spawn"`` runs the function in a new Python process, which is ended together with its own children
           if the run must stop. A function that cannot be imported raises ``InvalidArgument``. Avoid ``process=True``,
           which forks the application and can corrupt the work of its database and network connections.
         - ``on_failure`` is called with a ``TickRow`` when a run finally fails, is cut off or is skipped, or when no
           process can run it. It is called at least once, in one of the processes that pass it.
         - ``concurrency`` limits the runs of this function that the whole cluster has at a time. Further runs wait for
-          their turn, even beyond ``grace``. It needs cluster level 5.
+          their turn, even beyond ``grace``.
         - ``gap`` applies when daylight saving time skips the scheduled time. ``"run_after"`` runs the job right after
           the clocks change, and ``"skip"`` omits the run.
         - ``repeat`` applies when the scheduled time occurs twice. ``"first"`` runs the job once, and ``"both"`` twice.
@@ -582,7 +582,7 @@ class Primitives(With):
         - ``retries`` is how many times the function is retried if it raises an exception. The delay begins at
           ``backoff`` seconds and doubles each time.
         - ``timeout`` is the number of seconds after which a run counts as failed. With ``spec=None``, it is the default
-          for the function's schedules, and needs cluster level 5.
+          for the function's schedules.
         - ``jitter`` delays each tick by up to this many seconds. The delay does not depend on which process runs the
           tick.
         """
@@ -836,7 +836,7 @@ class Primitives(With):
         raise ``Compacted``, but the older rows remain in the ``history`` view.
 
         After a plugin is upgraded or retired, the earlier state of its tables can no longer be queried. The other
-        plugins lose their earlier state too if the history is kept in memory, or if the cluster level is below 3.
+        plugins lose their earlier state too if the history is kept in memory.
         """
         return Past(self, _check_moment(time, revision))
 
