@@ -261,7 +261,7 @@ def _check_keys(keys: Sequence[Key]) -> None:
             raise InvalidOption(
                 f"a cluster member needs a member key, but this encryption key is of rank {key.rank.word}; pass the "
                 "member key instead, or connect as a client with "
-                "tauraft.Client(namespace, addresses, encryption_key=...)",
+                "tauraft.Client(namespace, addresses, key_file=...)",
                 option="encryption_key",
             )
 
@@ -330,7 +330,7 @@ def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
     if options.join_token is not None and options.storage == "memory":
         raise InvalidOption(
             'join_token= cannot be used with storage="memory", because a node that joins with a token must save the '
-            "cluster's key on disk; remove storage=, or pass encryption_key= instead of the token",
+            "cluster's key on disk; remove storage=, or pass key_file= or encryption_key= instead of the token",
             option="join_token",
         )
     if any(way.startswith("rendezvous:") for way in options.discovery):
@@ -349,7 +349,7 @@ def check_credentials(options: ClusterOptions | NodeOptions, option: str, addres
                 where = f"the host's address {address}" if option == "host" else f"{option}={address!r}"
                 raise InvalidOption(
                     f"{where} can be reached from other machines, so anyone there could join the cluster; "
-                    "set encryption_key= or allow=, or set insecure=True to accept that risk",
+                    "set key_file=, encryption_key= or allow=, or set insecure=True to accept that risk",
                     option=option,
                 )
 
@@ -382,8 +382,8 @@ def _check_network(options: ClusterOptions | NodeOptions) -> None:
     if not options.encryption_key:
         for way in filter(needs_key, options.discovery):
             raise InvalidOption(
-                f"discovery={way!r} needs an encryption_key= that is the same on all hosts, because nodes use it to "
-                "recognize each other on the network; create one with `tauraft key new tauraft.key`",
+                f"discovery={way!r} needs the same key_file= or encryption_key= on all hosts, because nodes use the "
+                "key to recognize each other on the network; create one with `tauraft key new tauraft.key`",
                 option="discovery",
             )
 

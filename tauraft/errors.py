@@ -353,7 +353,7 @@ class PluginMissing(TauraftError):
 
 
 class WrongKey(TauraftError):
-    """Both sides of a connection have an ``encryption_key``, and the keys differ."""
+    """Both sides of a connection need the same key (``key_file`` or ``encryption_key``), but have none in common."""
 
 
 class DataDirectoryError(TauraftError):

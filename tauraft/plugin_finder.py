@@ -143,6 +143,7 @@ def _ask_for_fsms(found: Plugins) -> Plugins:
             raise InvalidOption(f"tauraft_fsms() must return a list of FSM classes, got {fsms!r}", option="plugins")
         for fsm in fsms:
             if not _is_fsm(fsm):
+                _refuse_fsm_instance(fsm)
                 raise InvalidOption(f"tauraft_fsms() returned {fsm!r}, which is not an FSM class", option="plugins")
             found.fsms.append(fsm)
     return found
@@ -283,6 +284,14 @@ def _is_fsm(found: object) -> TypeGuard[type[FSM]]:
     return isinstance(found, type) and issubclass(found, FSM)
 
 
+def _refuse_fsm_instance(found: object) -> None:
+    if isinstance(found, FSM):
+        name = type(found).__name__
+        raise InvalidOption(
+            f"expected an FSM class, got an instance of {name}; pass the class: {name}, not {name}()", option="plugins"
+        )
+
+
 def _new_manager() -> pluggy.PluginManager:
     import pluggy
 
@@ -309,6 +318,7 @@ def _register(manager: pluggy.PluginManager, plugin: object, name: str) -> None:
                 option="plugins",
             )
     if not offered:
+        _refuse_fsm_instance(plugin)
         fsms = [found for found, value in inspect.getmembers_static(plugin, _is_fsm) if value is not FSM]
         cure = f": pass its class {fsms[0]} (`--plugin {name}:{fsms[0]}`)" if fsms else ""
         raise InvalidOption(

@@ -49,6 +49,11 @@ def lifespan(
 
     @asynccontextmanager
     async def run(app: Any) -> AsyncIterator[dict[str, Any]]:
+        if isinstance(cluster, tauraft.Primitives):
+            raise TypeError(
+                f"lifespan needs an async cluster object, got a blocking {type(cluster).__name__}; pass a "
+                "tauraft.AsyncCluster, a tauraft.AsyncClient or a tauraft:// address"
+            )
         made = cast("tauraft.AsyncCluster", cluster if address is None else address.make_async())
         if inside is None:
             async with made:

@@ -202,7 +202,7 @@ class RendezvousDiscoverer:
             self._has_complained = True
             log.warning(
                 "%s: the rendezvous at %s does not answer (%s); retrying. Start a node of any namespace at that "
-                "address, with the same encryption_key",
+                "address, with the same key_file or encryption_key",
                 self._namespace,
                 plain(self._address),
                 "; ".join(map(str, errors)),

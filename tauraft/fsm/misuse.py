@@ -18,6 +18,16 @@ def wrong_message(expected: str, given: object) -> TypeError:
     return TypeError(f"{expected}, not {type(given).__name__}{advice}")
 
 
+def misplaced_arguments(method: str, given: object) -> TypeError:
+    """Return the error for a call such as ``submit(Tally.add, "a", 1)``, whose first argument is ``given``."""
+    name = (given if isinstance(given, type) else type(given)).__qualname__.rpartition("<locals>.")[2]
+    message = name if missing_call(given) or isinstance(given, kit.Message) else "MyFsm.method"
+    return TypeError(
+        f"{method} takes one message, but got further arguments; pass them to the message, and options by keyword: "
+        f"{method}({message}(...), timeout=...)"
+    )
+
+
 def missing_call(given: object) -> str:
     """Return advice if ``given`` is a message's class instead of a message, or else an empty string."""
     if not isinstance(given, type) or not issubclass(given, kit.Message):

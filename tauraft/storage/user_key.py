@@ -34,7 +34,7 @@ def user_key(environment: Mapping[str, str] = os.environ, *, entropy: Callable[[
         "start the members with a key from `tauraft key new`, and pass it as key_file= or --key-file",
         option="encryption_key",
     )
-    root = make_state_directory("set encryption_key on this user's nodes and clients", environment)
+    root = make_state_directory("set key_file or encryption_key on this user's nodes and clients", environment)
     path = os.path.join(root, "key")
     with suppress(FileNotFoundError):
         return _read(path)
@@ -73,6 +73,6 @@ def _read(path: str) -> bytes:
 def _refused(path: str, why: str) -> DataDirectoryError:
     return DataDirectoryError(
         f"{path} {why}; nothing was started. Remove the file and restart this user's nodes on this host, or set "
-        "encryption_key on all of them",
+        "key_file or encryption_key on all of them",
         path=path,
     )

@@ -371,7 +371,7 @@ def _next_key(key: bytes) -> bytes:
 def _no_common_key(peer: str) -> WrongKey:
     return WrongKey(
         f"{peer} and this node have no encryption key in common; nothing was exchanged: "
-        "give both the same encryption_key"
+        "give both the same key_file or encryption_key"
     )
 
 
@@ -379,6 +379,6 @@ def _one_side_only(peer: str, *, peer_has_key: bool) -> WrongKey:
     with_key, without = (peer, "this node") if peer_has_key else ("this node", peer)
     return WrongKey(
         f"{with_key} has an encryption key and {without} has none; nothing was exchanged: give both the same "
-        "encryption_key (without that option, a loopback-only node uses its user's default key, or no key if "
+        "key_file or encryption_key (without them, a loopback-only node uses its user's default key, or no key if "
         "insecure=True)"
     )

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 import tauraft
+from tauraft.fsm import FSM, Context, answers, applies
+from tauraft.plugin_finder import find_plugins
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 
 
@@ -62,3 +64,39 @@ def test_too_large_errors_for_items_and_jobs_state_the_limit() -> None:
         made.cron(None, name=f"job/{number}")(print)
     with pytest.raises(tauraft.TooLarge, match=r"cannot add job .one more.* 1,000 jobs at most"):
         made.cron("@daily", name="one more")(print)
+
+
+class Tally(FSM, name="mistakes.tally"):
+    @applies
+    def add(self, context: Context, name: str) -> None:
+        pass
+
+    @answers
+    def total(self, name: str) -> int:
+        return 0
+
+
+class ReturnsInstance:
+    @tauraft.hookimpl
+    def tauraft_fsms(self) -> list[Any]:
+        return [Tally()]
+
+
+@pytest.mark.parametrize("kind", [Tally, ReturnsInstance])
+def test_an_instance_of_a_state_machine_is_told_to_pass_its_class(kind: type) -> None:
+    with pytest.raises(tauraft.InvalidOption, match=r"pass the class: Tally, not Tally\(\)"):
+        find_plugins([kind()])
+
+
+def test_arguments_beside_a_message_raise_an_error_that_shows_the_right_call() -> None:
+    cluster: Any = tauraft.Cluster("/raft/x")
+    with pytest.raises(TypeError, match=r"submit\(Tally\.add\(\.\.\.\)"):
+        cluster.submit(Tally.add, "a")
+    with pytest.raises(TypeError, match=r"query\(Tally\.total\(\.\.\.\), timeout="):
+        cluster.query(Tally.total("a"), 5)
+
+
+def test_a_name_for_barrier_raises_an_error_that_lists_the_named_barriers() -> None:
+    cluster: Any = tauraft.Cluster("/raft/x")
+    with pytest.raises(TypeError, match=r"cyclic_barrier\(name, parties\)"):
+        cluster.barrier("start")

@@ -82,3 +82,10 @@ def test_a_lifespan_without_its_decorator_runs_too() -> None:
     with TestClient(Starlette(lifespan=lifespan(ADDRESS, prepare))):  # type: ignore[arg-type]
         assert ran == ["begun"]
     assert ran == ["begun", "ended"]
+
+
+@pytest.mark.parametrize("kind", [tauraft.Cluster, tauraft.Client])
+def test_a_blocking_cluster_object_fails_the_startup_and_names_the_async_one(kind: Any) -> None:
+    app = FastAPI(lifespan=lifespan(kind("/raft/x")))
+    with pytest.raises(TypeError, match=f"lifespan needs .*Async{kind.__name__}"), TestClient(app):
+        pass

@@ -24,7 +24,7 @@ def test_concurrent_callers_get_the_same_user_key(tmp_path: Path) -> None:
 
 def test_an_unusable_state_directory_suggests_setting_encryption_key(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DataDirectoryError, match="set encryption_key on this user's nodes and clients"):
+    with pytest.raises(DataDirectoryError, match="set key_file or encryption_key on this user's nodes and clients"):
         user_key({"TAURAFT_STATE_DIR": str(tmp_path / "file" / "state")})
 
 

@@ -152,7 +152,7 @@ async def test_both_sides_are_told_of_a_wrong_key(others: tuple[bytes, ...]) -> 
         told: dict[str, list[str]] = {"a": [], "b": []}
 
         def tell(name: str, peer_id: str, error: Exception) -> None:
-            if isinstance(error, WrongKey):
+            if isinstance(error, WrongKey) and "key_file" in str(error):
                 told[name].append(peer_id)
 
         a.on_problem(partial(tell, "a"))

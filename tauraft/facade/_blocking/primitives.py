@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 from functools import cached_property, partial
 from types import TracebackType
-from typing import Any, Final, Literal, Self, TypeVar, overload
+from typing import Any, Final, Literal, Never, Self, TypeVar, overload
 
 import tauraft
 from tauraft import errors
@@ -31,6 +31,7 @@ from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
+from tauraft.fsm.misuse import misplaced_arguments
 from tauraft.handle import (
     BackgroundWork,
     Signal,
@@ -284,7 +285,7 @@ class Primitives(With):
     # ---- building blocks for handles ----
 
     def submit(
-        self, command: Command[R], *, timeout: float | timedelta | None = None, reminder: Reminder | None = None
+        self, command: Command[R], *_: Never, timeout: float | timedelta | None = None, reminder: Reminder | None = None
     ) -> R:
         """Run ``command`` exactly once and return its answer.
 
@@ -294,15 +295,23 @@ class Primitives(With):
         Any other command raises ``Unavailable`` after ``timeout``, which defaults to the cluster object's ``timeout``
         option. The error's ``outcome`` says whether the command may have taken effect.
         """
+        if _:
+            raise misplaced_arguments("submit", command)
         return self._caller.submit(command, check_patience(timeout), reminder)
 
     def query(
-        self, query: Query[R], *, consistency: Consistency = "linearizable", timeout: float | timedelta | None = None
+        self,
+        query: Query[R],
+        *_: Never,
+        consistency: Consistency = "linearizable",
+        timeout: float | timedelta | None = None,
     ) -> R:
         """Run a read-only query and return its answer.
 
         With ``consistency="stale"``, the connected node answers from its own state, which may be out of date.
         """
+        if _:
+            raise misplaced_arguments("query", query)
         return self._caller.query(query, consistency, check_timeout(timeout))
 
     @overload
@@ -789,11 +798,16 @@ class Primitives(With):
     def barrier(self, timeout: float | timedelta = 10) -> int:
         """Wait until the connected replica has applied all earlier writes, and return the current revision.
 
-        It works by committing an empty command, so it costs as much as a write.
+        It works by committing an empty command, so it costs as much as a write. To wait for other processes, use
+        ``cyclic_barrier``, ``double_barrier``, ``gate`` or ``latch``.
         """
         timeout = as_seconds(timeout)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-            raise TypeError(f"timeout must be a number of seconds or a timedelta, not {type(timeout).__name__}")
+            raise TypeError(
+                f"timeout must be a number of seconds or a timedelta, not {type(timeout).__name__}. barrier() takes no "
+                "name, and only waits for earlier writes; to wait for other processes, use "
+                "cyclic_barrier(name, parties), double_barrier(name, parties), gate(name) or latch(name, count)"
+            )
         if not 0 < timeout <= MAX_BARRIER_S:
             raise errors.InvalidBarrier(
                 f"timeout is {timeout:g} s; it must be over 0 and at most {MAX_BARRIER_S:g}; nothing was sent",
