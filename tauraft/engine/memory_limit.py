@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -32,7 +33,7 @@ def sql_memory_bytes(configured_bytes: int, root: str = "/") -> int:
 
 
 def _of_cgroups(root: Path) -> Iterator[int]:
-    """Yield the limits of this process's cgroup and of all its visible ancestors, each of which applies."""
+    """Yield the limits of this process's cgroup and of its ancestors, each of which applies."""
     groups = {}
     for line in _read(root / "proc/self/cgroup").splitlines():  # "0::/a/b" in version 2, "4:memory:/a/b" in version 1
         controllers, _, path = line.partition(":")[2].partition(":")
@@ -45,9 +46,13 @@ def _of_cgroups(root: Path) -> Iterator[int]:
         # In a container, the root of the mount is often the container's own cgroup, whose name /proc/self/cgroup does
         # not show.
         below = group.relative_to(mount.root) if group.is_relative_to(mount.root) else PurePosixPath()
+        top = root / mount.mount_point.lstrip("/")
+        # Only version 1 reports the limit of ancestors that a container cannot see, such as an ECS task.
+        if inherited := re.search(r"(?m)^hierarchical_memory_limit ([1-9]\d*)$", _read(top / below / "memory.stat")):
+            yield int(inherited[1])
         for directory in (below, *below.parents):
             for name in _LIMIT_FILES[mount.file_system]:
-                text = _read(root / mount.mount_point.lstrip("/") / directory / name).strip()
+                text = _read(top / directory / name).strip()
                 if text.isdecimal() and int(text):  # "max" means that there is no limit
                     yield int(text)
 

@@ -13,6 +13,7 @@ from tauraft.limits import MIB
 V2 = "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"
 V1 = "36 32 0:33 {} /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory\n"
 LIMIT, HIGHER = str(100 * MIB), str(200 * MIB)
+STAT = f"rss 4096\nhierarchical_memory_limit {LIMIT}\nhierarchical_memsw_limit {HIGHER}"
 
 
 def limit_with(root: Path, groups: str, mounts: str, files: dict[str, str]) -> int | None:
@@ -31,6 +32,8 @@ def limit_with(root: Path, groups: str, mounts: str, files: dict[str, str]) -> i
         ("0::/a\n", V2, {"a/memory.max": HIGHER, "a/memory.high": LIMIT, "other/memory.max": "1"}),
         ("5:cpu:/x\n4:memory:/a\n0::/\n", V1.format("/") + V2, {"memory/a/memory.limit_in_bytes": LIMIT}),
         ("4:memory:/docker/1f\n", V1.format("/docker/1f"), {"memory/memory.limit_in_bytes": LIMIT}),
+        ("4:memory:/task/a\n", V1.format("/task/a"), {"memory/memory.stat": STAT}),
+        ("4:memory:/task/a\n", V1.format("/task"), {"memory/a/memory.stat": STAT}),
         ("4:cpu,memory:/\n", V1.format("/docker/1f"), {"memory/memory.limit_in_bytes": LIMIT}),
     ],
 )
