@@ -28,6 +28,7 @@ import click
 
 from tauraft import system
 from tauraft.cli import Target, pass_target
+from tauraft.engine.interpreter import import_root
 from tauraft.records import dataclass
 
 NAMESPACE = "/raft/demo"
@@ -35,9 +36,11 @@ NODES = 3
 WORKERS = 4
 START_TIMEOUT_S = 30.0
 # Runs `tauraft` and exits when stdin closes, so that no node is left running if the demo is killed or its terminal is
-# closed.
+# closed. The first argument is the folder that contains tauraft, which the path lacks after `pip install --target`.
 NODE_PROGRAM = """
-import os, threading
+import os, sys, threading
+if (home := sys.argv.pop(1)) not in sys.path:
+    sys.path.insert(0, home)
 from tauraft.cli.main import main
 threading.Thread(target=lambda: (os.read(0, 1), os._exit(1)), daemon=True).start()
 main()
@@ -59,8 +62,8 @@ class Node:
         """Start the node's process and wait until it is ready."""
         with open(self.log_path, "a") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-c", NODE_PROGRAM, "--json", "up", NAMESPACE, "--data-dir", self.data_dir,
-                 "--preset", "local"],
+                [sys.executable, "-P", "-c", NODE_PROGRAM, import_root(), "--json", "up", NAMESPACE,
+                 "--data-dir", self.data_dir, "--preset", "local"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True,
             )  # fmt: skip
         assert self.process.stdout is not None

@@ -1,4 +1,4 @@
-"""Finds the Python interpreter with which this process can start a child."""
+"""Finds the Python interpreter with which this process can start a child, and where that child finds tauraft."""
 
 from __future__ import annotations
 
@@ -24,3 +24,8 @@ def find_interpreter() -> str | None:
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
     places = [os.path.join(prefix, "bin", version) for prefix in (sys.prefix, sys.base_prefix)]
     return next((place for place in places if os.access(place, os.X_OK)), named)
+
+
+def import_root() -> str:
+    """Return the folder or archive from which this process has imported tauraft."""
+    return os.path.dirname(os.path.dirname(os.path.dirname(__file__)))

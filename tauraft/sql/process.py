@@ -38,7 +38,7 @@ from typing import Any, Final
 import msgpack
 
 from tauraft import errors
-from tauraft.engine.interpreter import find_interpreter
+from tauraft.engine.interpreter import find_interpreter, import_root
 from tauraft.host_faults import is_transient
 from tauraft.limits import MAX_SQL_QUERIES
 from tauraft.records import dataclass
@@ -160,7 +160,7 @@ def _search_path() -> list[str]:
     ``python -c`` and the interactive prompt add that empty entry. If tauraft may have been found through it, the folder
     that contains tauraft takes its place.
     """
-    home = os.path.dirname(os.path.dirname(errors.__file__))
+    home = import_root()
     return [entry or home for entry in sys.path if entry or home not in sys.path]
 
 

@@ -46,6 +46,17 @@ def test_a_demo_node_does_not_import_from_the_working_directory(tmp_path):
     assert subprocess.run([*interpreter, "-c", "import queue"], cwd=tmp_path, check=False).returncode == 0
 
 
+def test_a_demo_node_imports_the_tauraft_that_runs_the_demo(tmp_path):
+    """After `pip install --target`, the interpreter by itself finds no tauraft, or another one."""
+    (tmp_path / "tauraft.py").write_text("raise SystemExit(7)", "utf-8")
+    python, *arguments = command_of_demo_node(tmp_path)
+    command = [python, "-S", *arguments[: arguments.index("--json")], "--version"]
+    others = [entry for entry in sys.path if not os.path.isdir(os.path.join(entry, "tauraft"))]
+    path = os.pathsep.join([str(tmp_path), *others])
+    with subprocess.Popen(command, stdin=subprocess.PIPE, env=os.environ | {"PYTHONPATH": path}) as node:
+        assert node.wait() == 0
+
+
 def test_a_spawned_job_does_not_import_from_the_working_directory(tmp_path):
     for name in sys.stdlib_module_names:
         (tmp_path / f"{name}.py").write_text("print('imported', __name__)", "utf-8")
