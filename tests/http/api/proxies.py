@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator
@@ -17,11 +18,13 @@ LANGUAGES = {"nginx": "nginx", "haproxy": "haproxy", "traefik": "yaml"}  # of ea
 
 
 @contextmanager
-def running_proxies(directory: Path, members: Iterable[str]) -> Iterator[dict[str, str]]:
+def running_proxies(
+    directory: Path, members: Iterable[str], names: Iterable[str] = LANGUAGES
+) -> Iterator[dict[str, str]]:
     """Start each proxy in front of three HTTP addresses, and yield the proxies' own addresses by name."""
     addresses, members = {}, list(members)
     with ExitStack() as stack:
-        for name in LANGUAGES:
+        for name in names:
             address = addresses[name] = free_address()
             process = stack.enter_context(subprocess.Popen(_configure(name, directory / name, address, members)))
             stack.callback(process.kill)
@@ -31,6 +34,11 @@ def running_proxies(directory: Path, members: Iterable[str]) -> Iterator[dict[st
                 timeout_s=60,
             )
         yield addresses
+
+
+def traefik_options() -> list[str]:
+    """Return the static options that the page gives for Traefik's entry point."""
+    return re.findall(r"`(--entrypoints\.web\.http\.\S+)`", (DOCS / "proxies.md").read_text(encoding="utf-8"))
 
 
 def _configure(name: str, directory: Path, address: str, members: list[str]) -> list[str]:
@@ -55,6 +63,7 @@ def _configure(name: str, directory: Path, address: str, members: list[str]) -> 
         "haproxy": ["-db", "-q", "-n", "500", "-f", str(file)],
         "traefik": [
             f"--entrypoints.web.address={address}",
+            *traefik_options(),
             f"--providers.file.filename={file}",
             "--global.checknewversion=false",
             "--global.sendanonymoususage=false",
