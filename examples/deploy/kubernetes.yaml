@@ -4,6 +4,11 @@
 #   tauraft key new members.key
 #   kubectl create secret generic tauraft --from-file=members.key
 #   kubectl apply -f kubernetes.yaml
+#
+# A rollout begins with tauraft-2, and waits until each new pod is ready. It ignores the disruption budget, and can stop
+# a healthy pod while another one is down. Start a rollout only if this check succeeds, or tauraft-2 itself is down:
+#
+#   kubectl exec tauraft-2 -- tauraft -n /raft/app can-stop --wait 300
 
 apiVersion: v1
 kind: Service
@@ -45,6 +50,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -66,9 +72,12 @@ spec:
           ports:
             - {name: tauraft, containerPort: 4001}
             - {name: http, containerPort: 8080}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           lifecycle:
-            # Readiness and the disruption budget pace rollouts and drains. This hook also covers a member that has just
-            # failed, and pods that are deleted together. It can only delay the stop, not prevent it.
+            # This hook covers a member that has just failed, and pods that are deleted together. It can only delay the
+            # stop by a minute, not prevent it.
             preStop:
               exec:
                 command: [tauraft, -n, /raft/app, can-stop, --wait, "60", --reserve]
@@ -101,6 +110,7 @@ spec:
         resources:
           requests: {storage: 10Gi}
 ---
+# The budget paces evictions, as when a host is drained. It has no effect on a rollout.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -211,6 +211,23 @@ def test_a_container_has_a_memory_limit_from_which_the_quota_follows(name: str, 
     assert all(service["mem_limit"] for service in yaml.safe_load(text_of("compose.yaml"))["services"].values())
 
 
+@pytest.mark.parametrize(("name", "kind"), [("kubernetes.yaml", "StatefulSet"), ("app/deployment.yaml", "Deployment")])
+def test_a_pod_has_the_settings_that_the_restricted_policy_demands(name: str, kind: str) -> None:
+    pod = kubernetes(name)[kind]["spec"]["template"]["spec"]
+    assert pod["securityContext"]["runAsNonRoot"]
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    for container in pod["containers"]:
+        assert container["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+
+
+def test_the_check_before_a_rollout_asks_the_pod_that_is_replaced_first() -> None:
+    nodes = kubernetes()["StatefulSet"]
+    pod = f"{nodes['metadata']['name']}-{nodes['spec']['replicas'] - 1}"
+    check = f"kubectl exec {pod} -- tauraft -n /raft/app can-stop --wait 300"
+    assert check in text_of("kubernetes.yaml")
+    assert check in (ROOT / "docs/deployment.md").read_text(encoding="utf-8")
+
+
 def test_the_deployments_labels_ports_and_volumes_are_consistent() -> None:
     peers, web, deployment, budget = (one["spec"] for one in yaml.safe_load_all(text_of("app/deployment.yaml")))
     labels, pod = deployment["template"]["metadata"]["labels"], deployment["template"]["spec"]

@@ -51,6 +51,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -76,6 +77,9 @@ spec:
           ports:
             - {name: tauraft, containerPort: 4001}
             - {name: http, containerPort: 8000}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           lifecycle:
             # Keep serving until the load balancer has noticed that the pod is stopping. tauraft needs no hook.
             preStop:
