@@ -88,6 +88,9 @@ class Greetings:
                 self.reason = str(error)
             elif trio.current_time() - began_s >= SILENT_GREETING_S:
                 self.reason = self._explain()
+            elif isinstance(error.__cause__, BlockingIOError):
+                # Earlier attempts have filled the backlog of a silent node, so further ones fail at once.
+                self.reason = self.reason or self._explain()
             elif not isinstance(error, trio.Cancelled):
                 self.reason = ""
             raise

@@ -45,7 +45,7 @@ from tauraft.keys import hide_secrets
 from tauraft.records import dataclass
 from tauraft.storage import first_release, host_identity
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically, write_checked
-from tauraft.storage.processes import is_stopped, locks
+from tauraft.storage.processes import is_out_of_descriptors, is_stopped, locks
 from tauraft.storage.volume import take_back
 from tauraft.system import fcntl
 from tauraft.user_input import clean
@@ -490,9 +490,13 @@ def why_holder_is_away(path: str) -> str:
 def why_holder_is_silent(path: str) -> str:
     """Return a hint for an error message, given that the node in the data directory ``path`` does not answer."""
     pid = holder_of(path)
+    if pid is not None and is_out_of_descriptors(pid):
+        advice = "it has used up its file descriptors (`ulimit -n`), so restart it if that lasts"
+    else:
+        advice = "check whether it is stalled or out of file descriptors"
     return _why_holder_is_stopped(path) or (
-        f"{'another process' if pid is None else f'process {pid}'}, which holds {path}, does not answer; check whether "
-        "it is stalled, or run the node in its own process with `tauraft up`"
+        f"{'another process' if pid is None else f'process {pid}'}, which holds {path}, does not answer; {advice}, "
+        "or run the node in its own process with `tauraft up`"
     )
 
 

@@ -1,4 +1,4 @@
-"""Queries about a process by pid: when it started, whether it is stopped, and whether it has locked a file.
+"""Queries about a process by pid: when it started, whether it is stopped or out of descriptors, and what it locks.
 
 A pid is meaningful only within its pid namespace. For example, two containers of one pod share files and the network,
 yet each has its own process 1. A pid that is read from a file may therefore refer to a different process. To rule that
@@ -9,6 +9,7 @@ expected lock.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from pathlib import Path
 from typing import Final
@@ -16,6 +17,7 @@ from typing import Final
 from tauraft.system import fcntl
 
 PS_TIMEOUT_S: Final = 0.5
+LAST_DESCRIPTORS: Final = 8
 
 
 def process_start(pid: int) -> str | None:
@@ -42,6 +44,20 @@ def is_stopped(pid: int) -> bool:
         return _fields(pid)[:1] in (["T"], ["t"])
     except OSError:
         return False
+
+
+def is_out_of_descriptors(pid: int) -> bool:
+    """Return whether the process seems to have reached its ``ulimit -n``. Return False if ``/proc`` does not tell.
+
+    The kernel assigns the lowest free number, so only the highest ones are checked. Listing them all can take seconds.
+    """
+    try:
+        limit = re.search(r"Max open files +(\d+)", Path(f"/proc/{pid}/limits").read_text())
+    except OSError:
+        return False
+    return limit is not None and all(
+        os.path.lexists(f"/proc/{pid}/fd/{number}") for number in range(int(limit[1]))[-LAST_DESCRIPTORS:]
+    )
 
 
 def name_of_space(kind: str) -> str:
