@@ -19,6 +19,8 @@ R = TypeVar("R")
 
 RETRY_AFTER_S: Final = 0.25
 LOG_EVERY_S: Final = 60.0
+# A member's health has no state of its own for a shortage, so the doctor recognizes this text in its description.
+LACKS_RESOURCES: Final = "lacks file descriptors or memory"
 _SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EINTR, errno.EAGAIN})
 
 

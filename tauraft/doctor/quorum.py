@@ -11,11 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from tauraft.addresses import plain
+from tauraft.host_faults import LACKS_RESOURCES
 from tauraft.types import Finding
 
 Facts: TypeAlias = Mapping[str, Any]
 
 GONE_AFTER_S: Final = 60.0  # a member that has been down for less than this is probably restarting
+END_SHORTAGE: Final = "check the process's open files, `ulimit -n` and memory, and restart it if it has a leak"
 FREE_SPACE: Final = "enlarge the disk or delete other files, but none in the data directory"
 
 
@@ -97,6 +99,9 @@ def _diagnose_running(member: Facts, members: Sequence[Facts]) -> Finding | None
     state, text = health.get("state"), f"{name} {health.get('description')}"
     is_urgent = member["is_voter"] and not _is_working(member)
     if state == "disk-full":
+        if LACKS_RESOURCES in text:
+            # If the member's disk probe met the shortage too, that finding also names the process.
+            return None if "pid_in_shortage" in member else Finding(True, text, END_SHORTAGE, "", peer_id)
         return Finding(True, text, f"{FREE_SPACE}; the member resumes by itself", "free-space", peer_id)
     if state == "missing-plugin":
         if any(f"missing-plugin {peer_id}" in other.get("topics", {}).values() for other in members):

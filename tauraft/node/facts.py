@@ -21,6 +21,7 @@ from tauraft import system
 from tauraft.addresses import end_point, is_address, is_loopback
 from tauraft.config import ClusterOptions
 from tauraft.engine.worker_threads import run_in_thread
+from tauraft.host_faults import is_transient
 from tauraft.limits import SECOND_NS
 from tauraft.replica import Clock
 from tauraft.storage.file_system import RealFile
@@ -45,7 +46,8 @@ class NodeFacts:
         """Test the disk, try to connect to each address in ``others``, and return the diagnostics as a dict.
 
         ``out_of_reach`` lists the addresses that could not be reached. ``sync_ms`` and ``free_bytes`` are present only
-        if they could be measured. If the disk test failed, ``disk_problem`` gives the reason.
+        if they could be measured. If the disk test failed, ``disk_problem`` gives the reason. If that was a lack of
+        descriptors or memory, ``pid_in_shortage`` names this process, and ``out_of_reach`` proves nothing.
         """
         node = self._node
         out_of_reach: list[str] = []
@@ -84,6 +86,8 @@ async def probe_disk(directory: str, clock: Clock, limiter: trio.CapacityLimiter
         facts["disk_problem"] = f"did not complete a test write within {PROBE_S:g} s"
     except OSError as error:
         facts["disk_problem"] = f"refused a test write ({error.strerror or error})"
+        if is_transient(error):
+            facts["pid_in_shortage"] = os.getpid()
     return facts
 
 

@@ -30,7 +30,8 @@ def shown_error(error: BaseException) -> TauraftError:
         )
     elif is_transient(error) or is_transient(error.__cause__):
         told = DataDirectoryError(
-            f"the node's files are temporarily unusable, and nothing is lost: {error}. Free some space or memory, and start again"
+            f"the node's files are temporarily unusable, and nothing is lost: {error}. Check `ulimit -n`, "
+            "`ulimit -u` and the free memory, and start again"
         )
     elif isinstance(error, OSError):
         told = DataDirectoryError(

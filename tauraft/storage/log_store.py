@@ -56,9 +56,10 @@ class StorageFull(StorageError):
     other members may have stored its entry.
     """
 
-    def __init__(self, path: str, what: str = "there is no space left") -> None:
-        super().__init__(f"{path}: {what}")
+    def __init__(self, path: str, shortage: str = "") -> None:
+        super().__init__(f"{path}: {shortage or 'there is no space left'}")
         self.path = path
+        self.lacks_space = not shortage
 
 
 class StorageFailed(StorageError):

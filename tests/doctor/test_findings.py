@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from tauraft.doctor.findings import examination
+from tauraft.node.facts import probe_disk
+from tauraft.replica.health.states import SHORTAGE
 from tauraft.replica.rival_clusters import Rivals
+from tests.replica.cluster import ManualClock
+from tests.shortages import without_descriptors
 
 S = 1_000_000_000
 
@@ -158,6 +165,22 @@ def test_a_failed_disk_probe_is_a_finding() -> None:
     assert [one.text for one in examination(told).findings] == ["the disk of c refused a test write"]
 
 
+def test_a_member_that_stores_nothing_for_lack_of_descriptors_gets_no_advice_about_its_disk() -> None:
+    action, advice = advice_about(member("c", health=health("disk-full", description=SHORTAGE.describe())))
+    assert not action and "ulimit -n" in advice and "disk" not in advice
+
+
+def test_probes_that_lacked_descriptors_blame_the_process_instead_of_its_disk_or_network(tmp_path: Path) -> None:
+    async def probe() -> dict[str, Any]:
+        await probe_disk(str(tmp_path), ManualClock(), trio.CapacityLimiter(1))  # this does the late imports
+        with without_descriptors():
+            return await probe_disk(str(tmp_path), ManualClock(), trio.CapacityLimiter(1))
+
+    short = member("c", out_of_reach=member("a")["addresses"], **trio.run(probe) | {"free_bytes": 1 << 40})
+    [finding] = examination([member("a"), member("b"), short]).findings
+    assert finding.is_urgent and f"process {os.getpid()} of c lacks file descriptors" in finding.text
+
+
 def warns(text: str, topic: str) -> dict[str, Any]:
     return {"warnings": [text], "topics": {text: topic}}
 
@@ -168,6 +191,7 @@ def used(percent: int) -> dict[str, Any]:
 
 
 FULL = {"health": health("disk-full"), "free_bytes": 0, "disk_problem": "cannot be written", "is_voter": False}
+SHORT = FULL | {"health": health("disk-full", description=SHORTAGE.describe()), "pid_in_shortage": 7}
 LACKS = warns("c lacks acme", "missing-plugin c")
 
 
@@ -178,6 +202,7 @@ LACKS = warns("c lacks acme", "missing-plugin c")
         ([member(name, leader=None, **warns("waiting", "no-leader")) for name in "abc"], "there is no leader"),
         ([member("a"), member("b"), member("c", leader=None, **warns("waiting", "no-leader"))], "c: waiting"),
         ([member("a"), member("b"), member("c", **FULL, **warns("no space", "disk-full c"))], "c is disk-full"),
+        ([member("a"), member("b"), member("c", **SHORT)], "process 7 of c lacks"),
         ([member("a", **LACKS), member("b", **LACKS), member("c", health=health("missing-plugin", works=True), **LACKS)], "c lacks acme"),
         ([member("a", **used(86)), member("b", **used(85)), member("c", **used(85))], "the state uses 86 %"),
         ([member(name, **used(100)) for name in "abc"], "the state has almost used up"),

@@ -23,7 +23,7 @@ from tauraft.engine.background import AsyncTasks
 from tauraft.host_faults import LOG_EVERY_S, ShortageLog
 from tauraft.http import keyring, server
 from tauraft.keys import Key, Rank
-from tauraft.node import copies, host
+from tauraft.node import copies, failures, host
 from tauraft.node.plugins import hook_calls
 from tauraft.storage.data_dir import DataDirectory
 from tauraft.storage.log_store import StorageFailed, StorageFull
@@ -83,6 +83,11 @@ def test_a_start_still_fails_without_descriptors(tmp_path, monkeypatch):
     monkeypatch.setattr(DataDirectory, "try_lock", try_lock)
     with pytest.raises(tauraft.DataDirectoryError, match="ulimit -n"), open_cluster(tmp_path):
         pass
+
+
+def test_a_node_that_a_shortage_has_stopped_gives_no_advice_about_space():
+    text = str(failures.shown_error(no_descriptor()))
+    assert "ulimit -n" in text and "space" not in text
 
 
 def test_plugins_get_metrics_again_after_a_shortage(monkeypatch):

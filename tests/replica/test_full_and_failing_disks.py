@@ -6,12 +6,15 @@ corruption and the loss of a log's tail.
 
 from __future__ import annotations
 
+import errno
+from unittest import mock
+
 import pytest
 import trio
 
 from tauraft.errors import DataDirectoryError, Suspended, TauraftError, Unavailable
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
-from tauraft.storage.log_store import StorageFailed, StorageFull
+from tauraft.storage.log_store import StorageFailed, StorageFull, failure
 from tauraft.storage.memory_file_system import SECTOR_BYTES
 from tauraft.storage.segment_log import SegmentLog
 from tauraft_primitives.kv.messages import Get, Put
@@ -112,6 +115,26 @@ async def test_a_write_in_flight_when_the_disk_fills_has_an_unknown_outcome(worl
         entry = await client.query(Get("key"))
         assert entry is not None and entry.value == f"{number}".encode().ljust(5_000)
         assert await client.query(Get("later")) is None
+
+
+@pytest.mark.simulation(seed=11)
+async def test_a_lack_of_descriptors_is_not_reported_as_a_full_disk(world: World) -> None:
+    await start(world)
+    leader = await world.wait_for_leader()
+    node = next(node for node in world.nodes if node is not leader)
+    here, there = node.replica, leader.replica
+    assert here is not None and there is not None
+    shortage = failure("/log", OSError(errno.EMFILE, "Too many open files"))
+    async with world.client(host=leader) as client:
+        await client.opened()
+        with mock.patch.object(here, "_write", side_effect=shortage):
+            await fill(world, client, 1)
+            await world.wait_until(lambda: there.health.members()[here.me].state.value == "disk-full")
+            assert "descriptors" in there.health.members()[here.me].describe()
+            assert "ulimit -n" in here.suspension.reason and "disk" not in here.suspension.reason
+        await world.wait_until(lambda: not suspended(node))
+    here.snapshots._discarded(leader.peer_id, shortage)
+    assert "descriptors" in here.health._snapshot_condition(here.clock.monotonic_ns()).describe()
 
 
 def mark_as_local(node: SimulatedNode) -> None:

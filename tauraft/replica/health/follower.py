@@ -113,7 +113,7 @@ class FollowerHealth:
         if is_full or not is_connected or (self._unanswered >= FEWEST_UNANSWERED and self._is_silent(now_ns)):
             self._is_away = True
         if self._is_away:
-            return states.DISK_FULL if is_full and is_connected else states.UNREACHABLE
+            return reported if is_full and is_connected else states.UNREACHABLE
         if says is None:
             return states.NOT_HEARD_YET
         has_report = self.report is not None and self.report.boot == says.boot
