@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
+from tauraft.backup_errors import advice_for, is_missing_bucket
 from tauraft.backup_url import shown_url, without_secrets
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import BACKUP_PIECE_BYTES
@@ -176,7 +177,7 @@ class FsspecStorage:
             files, path = connection.open(now_s)
             return work(files, f"{path.rstrip('/')}/{self._folder_name}", report_step)
 
-        why = f"no answer within {stall_s:g} s"
+        why, advice = f"no answer within {stall_s:g} s", ""
         try:
             with scope:
                 result = await run_in_thread(in_thread, abandon_on_cancel=True, limiter=self._threads)
@@ -184,11 +185,13 @@ class FsspecStorage:
                 return result
         except Exception as error:  # each of fsspec's backends raises its own types
             why = without_secrets(f"{type(error).__name__}: {error}", self._url)
+            advice = advice_for(error)
             _clear_frames(error)
         finally:
             is_over = True
         self._connections.release(connection, has_failed=True)
-        raise StorageProblem(f"could not {verb} {self.url} ({why})")  # not chained, because the cause may have secrets
+        # The error is not chained, because its cause may have secrets.
+        raise StorageProblem(f"could not {verb} {self.url} ({why}){advice}")
 
 
 def _clear_frames(error: BaseException | None) -> None:
@@ -225,6 +228,8 @@ def _is_ftp(files: Any) -> bool:
 
 def _is_missing(error: Exception, files: Any, path: str) -> bool:
     """Return whether ``error`` means that ``path`` does not exist. A backend may have its own kind of ``OSError``."""
+    if is_missing_bucket(error):  # the caller must not go on to write, because some stores would then create the bucket
+        return False
     if isinstance(error, ftplib.error_perm):  # FTP has one code for a missing file and a forbidden one
         folder, name = posixpath.split(path)
         return name not in _listing(files, folder)

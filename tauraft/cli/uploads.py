@@ -1,0 +1,116 @@
+"""Uploads a file through fsspec, so that it replaces its predecessor only when it is complete.
+
+fsspec's transactions are not enough for that. Those of SFTP and FTP need the server's /tmp, and some other backends
+ignore them. The data is streamed, so no copy of it is kept on this host. ``files.py`` parses URLs and explains errors.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from typing import Any, BinaryIO, Final
+
+from tauraft.backup_errors import is_missing_bucket
+
+CLEANUP_TIMEOUT_S: Final = 5.0
+
+
+def uploaded(files: Any, path: str) -> AbstractContextManager[BinaryIO]:
+    """Open ``path`` in the file system ``files``. An existing file stays as it is unless the block succeeds."""
+    protocols = protocols_of(files)
+    if "sftp" in protocols or "ftp" in protocols:
+        return _renamed_when_complete(files, path)
+    if "s3" in protocols:
+        _require_bucket(files, path)
+    return _committed_when_complete(files, path)
+
+
+def protocols_of(files: Any) -> tuple[str, ...]:
+    return (files.protocol,) if isinstance(files.protocol, str) else tuple(files.protocol)
+
+
+def _require_bucket(files: Any, path: str) -> None:
+    """Raise an error if the S3 bucket does not exist, because some stores would create it for the upload."""
+    try:
+        bucket, key, _ = files.split_path(path)
+        files.call_s3("list_objects_v2", Bucket=bucket, Prefix=key, MaxKeys=1)
+    except (OSError, AttributeError) as error:  # the key may allow only writes, and the backend may not be s3fs
+        if is_missing_bucket(error):
+            raise
+
+
+@contextmanager
+def _committed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
+    from fsspec.spec import AbstractBufferedFile
+
+    before = os.umask(0o077)  # fsspec may write local files, for a cache or at the end of a chained URL
+    try:
+        # Some backends commit a file when it is closed. After an error, the transaction therefore discards it first.
+        with ExitStack() as opened, files.transaction:
+            out = opened.enter_context(files.open(path, "wb"))
+            try:
+                yield out
+            except BaseException:
+                if isinstance(out, AbstractBufferedFile):
+                    out.closed = True  # Azure's backend would commit even a discarded file
+                raise
+            opened.close()
+    finally:
+        os.umask(before)
+
+
+@contextmanager
+def _renamed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
+    partial = f"{path}.{secrets.token_hex(4)}.partial"  # overlapping uploads must not share a file
+    create = _sftp_file if "sftp" in protocols_of(files) else _ftp_file
+    try:
+        with create(files.ftp, partial) as out:
+            yield out
+        files.mv(partial, path)
+    except BaseException:
+        with suppress(Exception):  # the connection may be lost
+            files.rm_file(partial)
+        raise
+
+
+@contextmanager
+def _sftp_file(client: Any, path: str) -> Iterator[BinaryIO]:
+    """Create a file with paramiko's client. It is private until it is complete, and then gets the server's own mode."""
+    mode = stored_bytes = None
+    with client.open(path, "wb") as out:
+        try:
+            with suppress(OSError):  # a server may have no modes, or allow only uploads
+                if mode := client.stat(path).st_mode:
+                    client.chmod(path, 0o600)
+            yield out
+        except BaseException:
+            client.get_channel().settimeout(CLEANUP_TIMEOUT_S)  # Ctrl-C may have cut a request in half
+            raise
+        sent_bytes = out.tell()
+    with suppress(OSError):
+        stored_bytes = client.stat(path).st_size
+        if mode:
+            client.chmod(path, stat.S_IMODE(mode))
+    if stored_bytes is not None and stored_bytes < sent_bytes:  # paramiko ignores an error from closing the file
+        raise OSError(f"the server stored only {stored_bytes:,} of {sent_bytes:,} bytes; check its free space")
+
+
+@contextmanager
+def _ftp_file(client: Any, path: str) -> Iterator[BinaryIO]:
+    """Create a file with ftplib's client. fsspec would resume the upload for each block, which some servers mishandle."""
+    client.voidcmd("TYPE I")
+    link = client.transfercmd(f"STOR {path}")
+    try:
+        with link:
+            with link.makefile("wb") as out:
+                yield out
+            if hasattr(link, "unwrap"):  # over TLS, a transfer is complete only after a graceful shutdown
+                link.unwrap()
+    except BaseException:
+        with suppress(Exception):
+            client.voidresp()  # the transfer must end before its file can be deleted
+        raise
+    client.voidresp()

@@ -1,0 +1,151 @@
+"""Backups to imitations of fsspec's backends. ``test_real_stores.py`` checks the same against the real ones."""
+
+import ftplib
+import io
+import os
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+import trio
+from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
+
+from tauraft.cli.files import written
+from tauraft.node.backups.storage import FsspecStorage, StorageProblem
+
+
+class Blob(AbstractBufferedFile):
+    """Like Azure's file, this ignores transactions, and is committed when it is closed."""
+
+    def _upload_chunk(self, final=False):
+        Path(self.path).write_bytes(self.buffer.getvalue())
+
+
+class Spool(io.BytesIO):
+    """Like WebDAV's file, this is committed when it is closed, unless it was discarded before."""
+
+    discard = io.BytesIO.close
+
+    def close(self):
+        if not self.closed:
+            Path("app.tar").write_bytes(self.getvalue())
+            super().close()
+
+    commit = close
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    """Serve every URL from the current directory, which has an old backup. The test sets the ``protocol``."""
+
+    class Store(AbstractFileSystem):
+        cachable = False
+        mv, rm_file = staticmethod(os.replace), staticmethod(os.unlink)
+        ls, call_s3 = MagicMock(), MagicMock()
+        split_path = MagicMock(return_value=("bucket", "app.tar", None))
+        ftp = MagicMock(open=open, stat=os.stat, chmod=os.chmod)
+        ftp.transfercmd = lambda command: MagicMock(makefile=Path(command.removeprefix("STOR ")).open)
+
+        def _open(self, path, mode, **options):
+            if self.protocol in ("sftp", "ftp"):
+                raise FileNotFoundError("the server has no /tmp")
+            return Spool() if self.protocol == "webdav" else Blob(self, path, mode)
+
+    monkeypatch.chdir(tmp_path)
+    Path("app.tar").write_bytes(b"old")
+    files = Store()
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url, **options: (files, "app.tar"))
+    return files
+
+
+def stored():
+    return {path.name: path.read_bytes() for path in Path().iterdir()}
+
+
+def back_up():
+    with written("memory://app.tar") as out:
+        out.write(b"new")
+
+
+def s3_error(kind, code, operation):
+    error = kind("refused")
+    error.__cause__ = Exception(f"An error occurred ({code}) when calling the {operation} operation: refused")
+    return error
+
+
+@pytest.mark.parametrize("protocol", ["az", "webdav", "sftp", "ftp"])
+@pytest.mark.parametrize("failure", [None, OSError, KeyboardInterrupt])
+def test_only_a_complete_upload_replaces_its_predecessor(store, protocol, failure):
+    store.protocol = protocol
+    with pytest.raises(failure, match="cut off") if failure else nullcontext(), written("memory://app.tar") as out:
+        out.write(b"new")
+        if failure:
+            raise failure("cut off")
+    out.close()  # as the garbage collector does
+    assert stored() == {"app.tar": b"old" if failure else b"new"}
+
+
+@pytest.mark.parametrize("protocol", ["sftp", "ftp"])
+def test_overlapping_uploads_do_not_mix(store, protocol):
+    store.protocol = protocol
+    with written("memory://app.tar") as out:
+        back_up()
+        out.write(b"x")
+    assert stored() == {"app.tar": b"x"}
+
+
+@pytest.mark.parametrize("protocol", ["sftp", "ftp"])
+def test_an_upload_that_fails_at_its_very_end_replaces_nothing(store, protocol):
+    store.protocol = protocol
+    store.ftp.voidresp.side_effect = ftplib.error_perm("552 no free space")
+    store.ftp.stat = lambda path: MagicMock(st_size=1, st_mode=None)
+    with pytest.raises(OSError, match="free space"):
+        back_up()
+    assert stored() == {"app.tar": b"old"}
+
+
+def test_an_sftp_upload_is_private_until_it_gets_the_servers_mode(store):
+    store.protocol, usual_mode = "sftp", os.stat("app.tar").st_mode
+    with written("memory://app.tar"):
+        assert [path.stat().st_mode & 0o777 for path in Path().glob("*.partial")] == [0o600]
+    assert os.stat("app.tar").st_mode == usual_mode
+
+
+@pytest.mark.parametrize("protocol", ["s3", "sftp"])
+def test_an_account_that_may_only_upload_can_back_up(store, protocol):
+    store.protocol = protocol
+    store.call_s3 = store.ftp.stat = MagicMock(side_effect=s3_error(PermissionError, "AccessDenied", "ListObjectsV2"))
+    back_up()
+    assert stored() == {"app.tar": b"new"}
+
+
+def test_a_missing_bucket_is_neither_written_to_nor_empty(store):
+    store.protocol = "s3"
+    store.ls.side_effect = store.call_s3.side_effect = s3_error(FileNotFoundError, "NoSuchBucket", "ListObjectsV2")
+    with pytest.raises(StorageProblem, match="check the bucket's name"):
+        trio.run(FsspecStorage("memory://bucket", "/raft/a").list)
+    with pytest.raises(OSError, match="check the bucket's name"):
+        back_up()
+    assert stored() == {"app.tar": b"old"}
+
+
+@pytest.mark.parametrize(
+    ("code", "operation", "setting", "is_advised"),
+    [
+        ("MissingContentLength", "PutObject", "", True),
+        ("XAmzContentSHA256Mismatch", "UploadPart", "", True),
+        ("MissingContentLength", "PutObject", "when_required", False),
+        ("SignatureDoesNotMatch", "ListObjectsV2", "", False),
+        ("AccessDenied", "PutObject", "", False),
+    ],
+)
+def test_only_a_refused_checksum_gets_advice_about_checksums(store, monkeypatch, code, operation, setting, is_advised):
+    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", setting)
+    store.open = MagicMock(side_effect=s3_error(OSError, code, operation))
+    with pytest.raises(OSError, match="refused") as manual:
+        back_up()
+    with pytest.raises(StorageProblem, match="refused") as automatic:
+        trio.run(FsspecStorage("memory://bucket", "/raft/a").write, "x", [b"x"])
+    for raised in manual, automatic:
+        assert ("AWS_REQUEST_CHECKSUM_CALCULATION=when_required" in str(raised.value)) == is_advised
