@@ -40,6 +40,7 @@ fi
 STUBBED = (
     *(f".venv/bin/{name}" for name in ("pytest", "python", "uv", "ruff", "mypy", "lint-imports")),
     "bin/micromamba",
+    "bin/npm",
 )
 COPIED = (
     ".ci/run", ".ci/steps.sh", ".ci/counterparts", "Makefile", "pyproject.toml", "requirements.lock",
