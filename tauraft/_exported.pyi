@@ -177,6 +177,7 @@ from tauraft_primitives.semaphores.messages import SemaphoreInfo as SemaphoreInf
 from . import addresses as addresses
 from . import administration as administration
 from . import arrow as arrow
+from . import backup_errors as backup_errors
 from . import backup_url as backup_url
 from . import cli as cli
 from . import client as client
