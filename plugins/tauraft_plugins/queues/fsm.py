@@ -27,6 +27,7 @@ queue. Likewise, a claimed item that is cancelled stays with its worker, and is 
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -159,6 +160,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         id_ = self._new_id(queue, order) if command.id is None else command.id
         known = self.items.get((queue, id_))
         if known is not None:
+            if known.state == "dead":
+                context.log(
+                    logging.WARNING,
+                    f"item {id_!r} was not added to queue {queue!r}, because a dead letter has that id; reschedule or "
+                    "cancel the dead letter",
+                )
             if known.ended is None:
                 return Enqueued(id_, True, known.order)
             del self.ledger[known.ended, known.order]  # the new item replaces the record of the finished one
@@ -221,6 +228,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             context.schedule(f"ttl/{order}", row.expires_ns, Expire(queue, id_, order))
         if row.due_ns is not None:
             context.schedule(f"at/{order}", row.due_ns, Due(queue, id_, order))
+            _warn_if_expires_first(queue, row, context)
         return self._enter(key, row)
 
     # ---- claims ----
@@ -579,6 +587,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if delay_ns:
             self.ready.pop(_place(key[0], waiting), None)
             self._delay(key, waiting, delay_ns, context)
+            _warn_if_expires_first(key[0], self.items[key], context)
         elif waiting.state == "delayed":
             context.cancel(f"at/{waiting.order}")
             freed = self._make_ready(key, waiting)
@@ -934,6 +943,16 @@ def _info(id_: str, row: ItemRow, content: Content | None, now_ns: int) -> ItemI
         due_in=seconds_until(row.due_ns),
         expires_in=seconds_until(row.expires_ns),
     )
+
+
+def _warn_if_expires_first(queue: str, row: ItemRow, context: Context) -> None:
+    if row.expires_ns is not None and row.due_ns is not None and row.expires_ns <= row.due_ns:
+        # The message leaves out the item's id, so that the leader writes it once for all such items of the queue.
+        context.log(
+            logging.WARNING,
+            f"an item of queue {queue!r} expires before its delay ends, so it will not be delivered; the ttl counts "
+            "from the put, so make it longer than the delay",
+        )
 
 
 def _ns(seconds: float) -> int:

@@ -1,0 +1,33 @@
+"""Tests the warnings about items that a queue will never deliver."""
+
+import pytest
+
+from tauraft.commands import Enqueue
+from tauraft.testing import MemoryCluster
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_duplicate_puts_are_logged_once_if_a_dead_letter_has_the_id(is_dead, caplog):
+    with MemoryCluster() as cluster:
+        queue = cluster.queue("mail")
+        queue.put("first", id="a")
+        if is_dead:
+            with queue.claim() as item:
+                item.bury("invalid")
+        for _ in range(3):
+            assert cluster.submit(Enqueue("mail", b"later", "a")).duplicate
+    assert caplog.text.count("item 'a' was not added to queue 'mail'") == is_dead
+
+
+@pytest.mark.parametrize("is_rescheduled", [False, True])
+@pytest.mark.parametrize(("delay", "is_dropped"), [(1, False), (2, True), (3, True)])
+def test_a_delay_that_outlasts_the_ttl_is_logged_once(delay, is_dropped, is_rescheduled, caplog):
+    with MemoryCluster() as cluster:
+        queue = cluster.queue("mail")
+        for _ in range(2):
+            item = queue.put("late", ttl=2, delay=0 if is_rescheduled else delay)
+            if is_rescheduled:
+                queue.reschedule(item.id, delay)
+        cluster.advance(delay + 0.1)
+        assert queue.stats().ready == (0 if is_dropped else 2)
+    assert caplog.text.count("expires before its delay ends") == is_dropped
