@@ -50,7 +50,8 @@ class AsyncTick:
     """One scheduled run of a job, which is passed to the job's function.
 
     Pass the fencing ``token`` to any external system that the function writes to. ``scheduled_at`` is when the run was
-    due, and ``attempt`` starts at 1. ``args`` is a dict with the arguments of the job's schedule. ``lost`` is set when
+    due. It is in UTC even if the job has a ``timezone``, so call its ``astimezone`` to get the local date.
+    ``attempt`` starts at 1, and ``args`` is a dict with the arguments of the job's schedule. ``lost`` is set when
     the run should stop because it timed out, was cancelled or replaced, or the session was lost.
 
     If the process uses Django, the thread's database connections are closed after each run of a synchronous function.

@@ -105,6 +105,22 @@ def why_invalid(field_name: str, standard: str, line: str) -> str:
     return f"the {field.name} {text} is invalid or never matches; its values are {field.first} to {last}{names}"
 
 
+def with_seconds_first(line: str) -> str | None:
+    """Return ``line`` with its sixth field moved to the front, if that field could be croniter's seconds."""
+    words = line.split()
+    if len(words) != 6 or "?" in words or not re.fullmatch(r"(\*/)?[0-9][0-9,/-]*", words[5]):
+        return None
+    return " ".join([words[5], *words[:5]])
+
+
+def seems_to_end_in_seconds(words: list[str]) -> bool:
+    """Return whether these fields are more likely to end with the seconds than with the day of the week.
+
+    Few jobs run around the clock, but only on Sundays or on every nth day of the week.
+    """
+    return len(words) == 6 and words[2] == "*" and re.fullmatch(r"0|[*0]/[0-9]{1,9}", words[5]) is not None
+
+
 def why_trailing(words: list[str]) -> str:
     """Explain why ``words`` cannot follow a complete schedule."""
     if words[0].startswith("#"):
@@ -144,6 +160,9 @@ def _six_fields(words: list[str], *, is_aws: bool) -> list[str]:
         raise Unreadable(_why_miscounted(words))
     if len(words) == 7 and "?" not in words:
         raise Unreadable(f"{_why_miscounted(words)}; if the last one is the year, remove it")
+    if seems_to_end_in_seconds(words) and int(words[5].rpartition("/")[2]) > len(_DAYS):
+        # ``_standard_field`` would advise an interval of that many days.
+        raise Unreadable(f"the step {words[5]} is too large for the sixth field, the day of the week", "day-of-week")
     if len(words) == 5:
         words = ["0", *words]
     elif "?" in words and re.search(r"(^|[,-])\d", words[5]):

@@ -7,6 +7,7 @@ other schedulers. Time zone rules come from the *tzdata* package, never from the
 
 from __future__ import annotations
 
+import logging
 import re
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -18,7 +19,14 @@ from typing import Any, Final
 from tauraft.errors import InvalidSpec
 from tauraft.fsm.checks import check_name
 from tauraft.handle import clean_text, parse_seconds
-from tauraft_primitives.cron.dialects import Unreadable, standard_line, why_invalid, why_trailing
+from tauraft_primitives.cron.dialects import (
+    Unreadable,
+    seems_to_end_in_seconds,
+    standard_line,
+    why_invalid,
+    why_trailing,
+    with_seconds_first,
+)
 from tauraft_primitives.cron.messages import (
     LAST,
     LAST_WEEKDAY,
@@ -28,6 +36,8 @@ from tauraft_primitives.cron.messages import (
     micros,
 )
 from tauraft_primitives.cron.zone_names import zone_name
+
+logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 
 ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -139,16 +149,44 @@ def _interval(text: str) -> int:
 
 
 def _calendar(line: str) -> Calendar:
+    try:
+        calendar = _parse(line)
+    except Unreadable as error:
+        raise _invalid(error.field, f"invalid cron expression {line!r}: {error}{_seconds_advice(line)}") from None
+    if seems_to_end_in_seconds(line.split()) and (advice := _seconds_advice(line)):
+        _warn_once(
+            f"the last field of the cron expression {line!r} is read as the day of the week{advice}. If it does mean "
+            "days, write their names, such as SUN, to avoid this warning"
+        )
+    return calendar
+
+
+def _seconds_advice(line: str) -> str:
+    """Return advice to append to a message if ``line`` is valid with its last field as the seconds, or else ""."""
+    if (moved := with_seconds_first(line)) is None:
+        return ""
+    try:
+        _parse(moved)
+    except (Unreadable, InvalidSpec):
+        return ""
+    return f"; the seconds come first, so if the last field means seconds, as in croniter, write {moved!r}"
+
+
+@lru_cache(maxsize=256)
+def _warn_once(message: str) -> None:
+    logger.warning("%s", message)
+
+
+def _parse(line: str) -> Calendar:
+    """Parse a cron expression. Raises ``Unreadable`` if its form or a field is wrong, and otherwise ``InvalidSpec``."""
     from cronsim import CronSim, CronSimError
 
     try:
         standard = standard_line(line)
         read: Any = CronSim(standard, datetime(2024, 1, 1))
-    except Unreadable as error:
-        raise _invalid(error.field, f"invalid cron expression {line!r}: {error}") from None
     except CronSimError as error:
         field = str(error).removeprefix("Bad ")
-        raise _invalid(field, f"invalid cron expression {line!r}: {why_invalid(field, standard, line)}") from None
+        raise Unreadable(why_invalid(field, standard, line), field) from None
     except (ValueError, TypeError, AssertionError) as error:
         raise _invalid("spec", f"{line!r} is not a valid cron expression") from error
     special = {CronSim.LAST: LAST, CronSim.LAST_WEEKDAY: LAST_WEEKDAY}

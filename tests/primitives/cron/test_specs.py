@@ -10,7 +10,7 @@ import pytest
 from dateutil import tz
 
 from tauraft.errors import InvalidSpec
-from tauraft_primitives.cron.specs import read_spec
+from tauraft_primitives.cron.specs import _warn_once, read_spec
 
 
 @pytest.mark.parametrize(
@@ -149,3 +149,42 @@ def test_a_time_zone_that_names_no_place_is_refused_and_the_error_says_why(typed
     with pytest.raises(InvalidSpec, match=said) as caught:
         read_spec("@daily", typed)
     assert caught.value.field == "timezone"
+
+
+@pytest.mark.parametrize(
+    "spec", ["* * * * * */30", "* * * * * 0/15", "* * * * * 15,45", "0 9 1 * * 30", "0 9 * * MON 0"]
+)
+def test_a_refused_expression_with_the_seconds_last_is_shown_in_the_right_order(spec: str) -> None:
+    rest, seconds = spec.rsplit(" ", 1)
+    with pytest.raises(InvalidSpec) as raised:
+        read_spec(spec)
+    assert f"write '{seconds} {rest}'" in str(raised.value)
+    assert "@every" not in str(raised.value)
+
+
+@pytest.mark.parametrize("spec", ["0 0 25 * * *", "* * * * * 99", "0 9 * * */14", "0 0 9 ? * 1"])
+def test_other_mistakes_are_not_blamed_on_the_place_of_the_seconds(spec: str) -> None:
+    with pytest.raises(InvalidSpec) as raised:
+        read_spec(spec)
+    assert "croniter" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("spec", "warnings"),
+    [
+        ("* * * * * */5", 1),
+        ("*/5 * * * * 0", 1),
+        ("30 9 * * 1-5 0", 1),
+        ("*/5 * * * * SUN", 0),
+        ("0 0 3 * * 0", 0),
+        ("0 0 * * * 1-5", 0),
+        ("* * 9-16 * * */2", 0),
+        ("* * * * */2", 0),
+    ],
+)
+def test_a_valid_expression_warns_once_if_it_seems_to_have_the_seconds_last(
+    spec: str, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    _warn_once.cache_clear()
+    assert read_spec(spec) == read_spec(spec)
+    assert caplog.text.count("croniter") == warnings

@@ -76,10 +76,13 @@ class Outcomes(Notices):
     ) -> None:
         """Report a bad outcome. ``problem`` completes the words "the run", and never includes the job's own error."""
         job, at = key
-        error = f": {tick.error:.{MAX_LOGGED_CHARS}}" if tick.error and tick.state != "LOST" else ""
-        if logs:
-            context.log(logging.WARNING, f"{_run_in_words(key)} {problem}{error}")
         row, origin = self._row_of(job, tick), self.origins.get(tick.order)
+        cause = f": {tick.error:.{MAX_LOGGED_CHARS}}" if tick.error and tick.state != "LOST" else ""
+        if logs:
+            # A frequent job, or one with a short grace, is skipped before ``_note_no_process`` can name the cause.
+            if tick.reason == "misfire" and row is not None and not self._has_eligible_runner(job, row):
+                cause = cause or f": {_no_process_in_words(job, row)}"
+            context.log(logging.WARNING, f"{_run_in_words(key)} {problem}{cause}")
         ran = origin.function if origin is not None else job if row is None else function_of(job, row)
         if ran in self.watched and not is_retried:
             args = args_to_keep(row, context) if origin is None else origin.args
@@ -96,8 +99,7 @@ class Outcomes(Notices):
     def _note_no_process(self, key: Key, tick: Tick, row: JobRow, context: Context) -> None:
         """Report that no process can run a tick that is due. The notice's id is the tick's order."""
         function = function_of(key[0], row)
-        where = f" with the label {row.policy.run_on!r}" if label_of(row.policy.run_on) else ""
-        context.log(logging.WARNING, f"{_run_in_words(key)} waits, because no process{where} declares {function!r}")
+        context.log(logging.WARNING, f"{_run_in_words(key)} waits, because {_no_process_in_words(key[0], row)}")
         if function in self.watched:
             notice = Notice(function, *key, replace(tick, reason="no process"), args=args_to_keep(row, context))
             self._add_notice(tick.order, notice, context)
@@ -186,6 +188,11 @@ def missed_in_words(job: str, missed: Sequence[tuple[datetime, datetime]]) -> st
         f"{count} runs of job {job!r} from {first:%Y-%m-%d %H:%M:%S} to {last:%Y-%m-%d %H:%M:%S} UTC were skipped, "
         "because they could not start in time"
     )
+
+
+def _no_process_in_words(job: str, row: JobRow) -> str:
+    where = f" with the label {row.policy.run_on!r}" if label_of(row.policy.run_on) else ""
+    return f"no process{where} declares {function_of(job, row)!r}"
 
 
 def _run_in_words(key: Key) -> str:

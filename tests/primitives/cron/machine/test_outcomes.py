@@ -292,3 +292,17 @@ def test_runs_that_wait_for_their_turn_after_a_restart_are_not_reported_as_havin
     replica.advance(15)
     Runner(replica, "f")
     assert Listener(replica, "f").report_all() == []
+
+
+@pytest.mark.parametrize("label", ["gpu", "cpu"])
+@pytest.mark.parametrize(
+    ("spec", "policy"), [("@every 1s", {}), ("@every 1s", {"misfire": "earliest"}), ("@every 10s", {"grace": 1})]
+)
+def test_the_log_line_of_a_skipped_run_names_a_label_that_no_process_has(spec, policy, label):
+    replica = Logging()
+    declare(replica, spec, run_on="gpu", **policy)
+    Runner(replica, "job", label=label)
+    for _ in range(12):
+        replica.advance(1)
+    named = [line for line in replica.lines if line.endswith("in time: no process with the label 'gpu' declares 'job'")]
+    assert bool(named) == (label == "cpu")
