@@ -16,7 +16,7 @@ from tauraft.errors import Refused
 from tauraft.fsm.legacy import BELOW_LEVEL_5
 from tauraft.fsm.resolve import has_order, schema_of
 from tauraft.fsm.schema import MUTABLE, Schema
-from tauraft.fsm.tables import ABSENT, BEYOND, Table, TableSet
+from tauraft.fsm.tables import ABSENT, BEYOND, UNDER_ADVICE, Table, TableSet
 from tauraft.fsm.uncollected import never_collect
 from tauraft.records import dataclass
 
@@ -73,7 +73,7 @@ class Index(Generic[T, K, V]):
 
     def under(self, *first: Any, reverse: bool = False) -> Iterator[tuple[K, V]]:
         """Iterate over the ``(key, row)`` pairs whose value is a tuple that starts with ``first``."""
-        return iter(()) if _is_left_out(first) else self._rows((first,), ((*first, BEYOND),), reverse)
+        return iter(()) if _is_left_out(first) else self._rows((first,), ((*first, BEYOND),), reverse, UNDER_ADVICE)
 
     def first(self) -> tuple[K, V] | None:
         """Return the ``(key, row)`` pair with the lowest value, or None if the index is empty."""
@@ -87,9 +87,15 @@ class Index(Generic[T, K, V]):
         """Return the number of rows with this value, in O(log n)."""
         return 0 if _is_left_out(value) else self._entries.count((value,), (value, BEYOND))
 
-    def _rows(self, low: Any, high: Any, reverse: bool) -> Iterator[tuple[K, V]]:
+    def _rows(self, low: Any, high: Any, reverse: bool, advice: str = "") -> Iterator[tuple[K, V]]:
         rows = self._table.rows
-        for (_, key), _ in self._entries.range(low, high, reverse=reverse):
+        try:
+            entries = self._entries.range(low, high, reverse=reverse)
+        except TypeError as error:
+            if advice:
+                error.add_note(advice)
+            raise
+        for (_, key), _ in entries:
             self._table.visited += 1
             yield key, rows[key]
 

@@ -10,6 +10,7 @@ from tauraft.errors import CommandFailed, QuotaExceeded, Refused, TooLarge
 from tauraft.fsm import FSM, Command, Index, Query, Table, answers, applies
 from tauraft.fsm.attributes import declared_indexes
 from tauraft.machine import Registry, levels
+from tauraft.machine.handlers.plugin_errors import explain
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, SetQuota
 from tests.primitives.harness import Harness
@@ -268,3 +269,12 @@ def test_the_digest_covers_each_index_and_its_uniqueness():
     indexes = [None, Index("jobs", str), Index("jobs", str, unique=True)]
     fsms = [declare(None if index is None else Index[str, int, Job], index) for index in indexes]
     assert len({Registry([fsm]).digest_of(NAME, 1) for fsm in fsms}) == 3
+
+
+@pytest.mark.parametrize(("name", "first"), [("jobs", 1), ("by_alias", "x"), ("by_owner", ("bo", 2))])
+def test_a_misuse_of_under_is_explained_with_the_callers_line(replica, name, first):
+    with pytest.raises(TypeError) as raised:
+        list(getattr(replica.fsm(Jobs), name).under(first))
+    assert "under()" not in str(raised.value), "a handler may have stored the text"
+    assert "under()" in explain(raised.value)
+    assert __file__ in explain(raised.value)

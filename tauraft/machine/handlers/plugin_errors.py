@@ -65,7 +65,7 @@ def explain(error: BaseException) -> str:
         text = "; ".join(filter(None, [str(error), *getattr(error, "__notes__", ())]))[:MAX_TEXT_LENGTH]
         place = ""
         for frame, line in traceback.walk_tb(error.__traceback__):
-            if not frame.f_globals.get("__name__", "").startswith("tauraft."):
+            if not frame.f_globals.get("__name__", "").startswith(("tauraft.", "sortedcontainers.")):
                 place = f" ({frame.f_code.co_filename}:{line})"
     except BaseException:  # formatting the exception runs the plugin's code
         return "The exception's text could not be read"
