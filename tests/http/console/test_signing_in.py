@@ -39,7 +39,7 @@ def test_a_client_key_signs_in_read_only_and_an_operator_key_may_make_changes(tm
             found: dict[str, Any] = json.loads(done.stdout)
             return found
 
-        with pytest.raises(tauraft.Refused, match=r"no node .* serves a console.*--http"):
+        with pytest.raises(tauraft.Refused, match=r"no node .* serves a console.*http\.serve.*add `--http"):
             console(Rank.CLIENT)
         with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
             wait_until(
