@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -34,6 +35,8 @@ def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -
     """
     if import_missing_keys:
         system.require_posix("--import-missing-keys", "run the command on a host of the discarded cluster")
+    # The default namespace comes from a folder of the data directory, which healing renames.
+    target = replace(target, namespace=target.required_namespace())
     told: dict[str, Any] = {}
     if keep or not import_missing_keys:
         with target.client() as client:

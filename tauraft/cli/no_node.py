@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Iterable
 from contextlib import suppress
+from glob import glob
 from typing import Final
 from urllib.parse import unquote
 
@@ -59,6 +60,13 @@ def local_namespaces(directory: str = "") -> dict[str, bool]:
         if os.path.isdir(os.path.join(data_dir, name)):
             found[namespace] = found.get(namespace, False) or is_held(data_dir)
     return found
+
+
+def only_namespace(directory: str) -> str | None:
+    """Return the namespace in the data directory ``directory``, or None if it has none or several."""
+    names = _names_in(directory)
+    has_shortened_name = bool(glob("raft-*=*", root_dir=directory))
+    return _namespace_of(names[0]) if len(names) == 1 and not has_shortened_name else None
 
 
 def listing(found: dict[str, bool]) -> str:
