@@ -10,6 +10,7 @@ from typing import Self
 
 from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.facade._blocking.cluster import Cluster
+from tauraft.testing.idle_time import IdleTime
 from tauraft.testing.stepped_engine import SteppedEngine
 
 
@@ -53,6 +54,7 @@ class MemoryCluster(Cluster):
             self._stepped = self._caller.lifecycle.own_engine = SteppedEngine(
                 passes_in_calls=False, entropy=Random(0).randbytes
             )
+            self._stepped.skip_idle = IdleTime(self._caller, self._stepped.time).skip
             self._stepped.start()
         try:
             return super().start(timeout, waits_for_plugins=waits_for_plugins)
@@ -72,6 +74,8 @@ class MemoryCluster(Cluster):
 
     def advance(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass. Everything that becomes due in that time happens, in order, before the call returns.
+
+        Time in which nothing is due is skipped, so the cost depends on the number of timers, jobs and renewals of holds.
 
         Time stands still while a cron job, a callback or another thread's work on a claim or a lock is running, unless
         that code waits for the cluster. So that code may hang on purpose, time passes without it after 5 real seconds

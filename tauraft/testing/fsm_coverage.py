@@ -34,7 +34,7 @@ _HOW_TO_REACH: Final = (
 )
 _WHY_INVALID: Final = (
     "'invalid-command' usually means that a handler runs or schedules a message of another plugin. check_fsm has only "
-    "this state machine and those in its reads=, so test such a handler on a MemoryCluster"
+    "this state machine, those in its reads= and the bundled ones, so test such a handler on a MemoryCluster"
 )
 
 
@@ -181,6 +181,15 @@ class Coverage:
 
     def has_succeeded(self, kind: type[Message[Any]]) -> bool:
         return kind.fsm != self._fsm.fsm_name or self._tally("message", kind).has_succeeded
+
+    def keep_successes(self, earlier: Coverage) -> None:
+        """Add the successful calls of an earlier search of the same state machine, and the lines that it reached."""
+        for name, tally in earlier._tallies.items():
+            self._tallies[name].returns += tally.returns
+            self._tallies[name].answers += tally.answers
+        for code, lines in earlier._lines.items():
+            self._lines.setdefault(code, set()).update(lines)
+            self._first_callers.setdefault(code, earlier._first_callers[code])
 
     def note_unsendable(self, kind: type[Message[Any]], error: BaseException) -> None:
         """Record that no valid message of this class could be generated."""

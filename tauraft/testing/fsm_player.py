@@ -6,7 +6,7 @@ A ``Step`` is one thing that a client or the cluster does. ``Player`` turns step
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import field
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 from tauraft import errors
 from tauraft.core import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Query, Table
+from tauraft.fsm.codec import names_of
 from tauraft.fsm.payloads import decode_answer, encode_answer, encode_direct_answer
 from tauraft.limits import SECOND_NS
 from tauraft.machine import (
@@ -104,7 +105,14 @@ class Migrate:
         return "the migration runs to its end" if self.to_end else "the migration goes on"
 
 
-Step: TypeAlias = Send | GiveUp | Leave | Advance | Upgrade | Migrate
+@dataclass(frozen=True, slots=True)
+class Install:
+    """A test step that activates bundled plugins. A real cluster always has them, so failures do not list this step."""
+
+    names: frozenset[str]
+
+
+Step: TypeAlias = Send | GiveUp | Leave | Advance | Upgrade | Migrate | Install
 Input: TypeAlias = tuple[bool, bytes]  # (False, a log entry) or (True, an encoded query)
 
 
@@ -210,13 +218,15 @@ class Player:
     """Plays test steps on one replica, acting as both its leader and its clients.
 
     The replica starts at the newest cluster level, with the state machine ``first`` active. Sessions are numbered from
-    0, and open when a step first uses them.
+    0, and open when a step first uses them. The plugins that ``later`` names stay inactive until an ``Install``.
     """
 
-    def __init__(self, registry: Registry, first: type[FSM]) -> None:
+    def __init__(self, registry: Registry, first: type[FSM], later: Collection[str] = ()) -> None:
         self.replica = Replica(registry)
         self.steps: list[Step] = []
         self.acknowledged: set[tuple[int, int]] = set()  # answers that were delivered, by session id and sequence
+        self.later = later
+        self.wanted: set[str] = set()  # the plugins to which a step, a handler or a timer has sent a message
         self._registry = registry
         self._now_ns = SECOND_NS
         self._sessions: dict[int, _Session] = {}
@@ -225,9 +235,11 @@ class Player:
         self._errors: list[BaseException] = []  # the exceptions of plugins in the current log entry
         self.replica.machine.on_changes.append(self._note_rows)
         self.replica.machine.on_plugin_error = self._errors.append
+        runner = self.replica.machine._runner
+        self._why_inactive, vars(runner)["why_inactive"] = runner.why_inactive, self._note_wanted
         self._propose(Activate(SYSTEM, levels.NEWEST, levels.DIGEST, "tauraft"))
         for name, version, digest in registry.supported():
-            if name != first.fsm_name or version == first.version:
+            if name not in later and (name != first.fsm_name or version == first.version):
                 self._propose(Activate(name, version, digest))
 
     @property
@@ -267,9 +279,18 @@ class Player:
                     self._advance(self._now_ns + BETWEEN_PORTIONS_NS)
                     if not to_end:
                         break
+            case Install(names):
+                for name, version, digest in self._registry.supported():
+                    if name in names:
+                        self._propose(Activate(name, version, digest))
         return self._effects
 
+    def _note_wanted(self, payload: bytes, message: Message[Any] | None = None) -> errors.TauraftError | None:
+        self.wanted.add(names_of(payload)[0] if message is None else message.fsm)
+        return self._why_inactive(payload, message)
+
     def _ask(self, query: Query[Any]) -> None:
+        self.wanted.add(query.fsm)
         result = self.replica.ask(self._registry.encode(query))
         if isinstance(result, bytes):
             self._effects.answers.append(decode_answer(query, result))

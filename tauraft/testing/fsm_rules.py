@@ -20,7 +20,7 @@ from tauraft.fsm.methods import functions_of
 from tauraft.fsm.unsent import check_truth_test
 from tauraft.machine import Registry, TimerUnits
 from tauraft.protocol import AnswerKind
-from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
+from tauraft.testing.fsm_player import Effects, Install, Player, Replica, Step, Upgrade
 from tauraft.testing.fsm_values import facts_in
 
 
@@ -49,7 +49,7 @@ class FSMViolation(AssertionError):
 
 
 def violation(rule: str, message: str, steps: Sequence[Step]) -> FSMViolation:
-    return FSMViolation(rule, message + "".join(f"\n  {step}" for step in steps))
+    return FSMViolation(rule, message + "".join(f"\n  {step}" for step in steps if not isinstance(step, Install)))
 
 
 class Referee:
@@ -106,9 +106,10 @@ class Referee:
         return violation(rule, message, self._player.steps)
 
     def _running_instances(self) -> list[FSM]:
-        """Return the active state machines, and the version to which one of them is being migrated."""
+        """Return the active state machines under test, and the version to which one of them is being migrated."""
         machine = self._player.replica.machine
-        return [*machine.active_fsms(), *([machine.successor.new] if machine.successor else [])]
+        active = [fsm for fsm in machine.active_fsms() if fsm.fsm_name not in self._player.later]
+        return [*active, *([machine.successor.new] if machine.successor else [])]
 
     def _check_indexes(self) -> None:
         for fsm in self._instances:

@@ -9,6 +9,7 @@ from typing import Self
 
 from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.facade.cluster import AsyncCluster
+from tauraft.testing.idle_time import IdleTime
 from tauraft.testing.stepped_engine import SteppedEngine
 
 
@@ -52,6 +53,7 @@ class AsyncMemoryCluster(AsyncCluster):
             self._stepped = self._caller.lifecycle.own_engine = SteppedEngine(
                 passes_in_calls=False, entropy=Random(0).randbytes
             )
+            self._stepped.skip_idle = IdleTime(self._caller, self._stepped.time).skip
             self._stepped.start()
         try:
             return await super().start(timeout, waits_for_plugins=waits_for_plugins)
@@ -71,6 +73,8 @@ class AsyncMemoryCluster(AsyncCluster):
 
     def advance(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass. Everything that becomes due in that time happens, in order, before the call returns.
+
+        Time in which nothing is due is skipped, so the cost depends on the number of timers, jobs and renewals of holds.
 
         Time stands still while a cron job, a callback or another thread's work on a claim or a lock is running, unless
         that code waits for the cluster. So that code may hang on purpose, time passes without it after 5 real seconds

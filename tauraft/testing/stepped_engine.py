@@ -2,6 +2,7 @@
 
 ``advance`` moves the simulated clock in steps. It waits until all tasks are blocked, jumps to the next deadline, and
 repeats. Before each jump it also waits, in real time, for the application's jobs and workers (``running_code``).
+A ``MemoryCluster`` leaves out the steps in which nothing is due (``idle_time``).
 
 On a simulated network, messages arrive only after a delay, so a call could never finish on a stopped clock. With
 ``passes_in_calls``, the clock therefore also runs while a caller waits for an answer. It runs, too, while the test's
@@ -53,6 +54,7 @@ class SteppedClock(AlarmClock):
     def __init__(self, may_jump_to: Callable[[float], bool]) -> None:
         super().__init__(START_S)
         self._may_jump_to = may_jump_to
+        self.skipped_ns = 0  # the idle time that has passed for tauraft, but not for trio
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         alarm_s = self.next_alarm_s()
@@ -71,7 +73,7 @@ class SteppedClock(AlarmClock):
         return min(trio.lowlevel.current_statistics().seconds_to_next_deadline, self.next_alarm_s() - self.now_s)
 
     def monotonic_ns(self) -> int:
-        return int(self.now_s * SECOND_NS)
+        return int(self.now_s * SECOND_NS) + self.skipped_ns
 
     boottime_ns = monotonic_ns
 
@@ -108,6 +110,7 @@ class SteppedEngine(Engine):
         super().__init__(self.time, loop_clock=self.time, entropy=entropy, memory_limit=lambda: None)
         self.completions = _Completions(self)
         self.running_code = RunningCode(lambda scope: any(user.work.is_in(scope) for user in self.users.copy()))
+        self.skip_idle: Callable[[float], float] = lambda most_s: 0.0  # see ``IdleTime.skip``
         self._passes_in_calls = passes_in_calls
         self._test_thread = threading.current_thread()
         # The start time of each pending call, and its reply if it has one. Only the engine's thread uses this.
@@ -272,12 +275,19 @@ class SteppedEngine(Engine):
         """Do nothing. Simulated time waits for every task, so the event loop never lags."""
 
     async def _advance(self, target_s: float, is_over: Callable[[], bool] = lambda: False) -> None:
-        self._advances.append((target_s, is_over))
+        arguments = target_s, is_over
+        self._advances.append(arguments)
         try:
             while True:
                 await self._settle(is_over)
                 if is_over():
                     return
+                # A skip would not count towards the target of another thread's advance.
+                may_skip = len(self._advances) == 1 and not self.has_posts()
+                if may_skip and (skipped_s := self.skip_idle(target_s - self.time.now_s)):
+                    self.running_code.note_passing(skipped_s)
+                    target_s -= skipped_s
+                    continue
                 wait_s = self.time.until_next_s()
                 if self.time.now_s + wait_s > target_s + ROUNDING_S:
                     break
@@ -286,7 +296,7 @@ class SteppedEngine(Engine):
             self.time.now_s = max(self.time.now_s, target_s)
             await self._settle(is_over)
         finally:
-            self._advances.remove((target_s, is_over))
+            self._advances.remove(arguments)
 
     def _may_jump_to(self, time_s: float) -> bool:
         """Return whether the clock may jump without waking ``_advance``, which saves every second pass of the loop.

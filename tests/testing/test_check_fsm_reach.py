@@ -12,7 +12,6 @@ from typing import Any, NewType
 
 import pytest
 
-from tauraft.commands import Put
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context, applies
 from tauraft.testing import FSMReport, FSMViolation, Scenario, check_fsm, fsm_check
@@ -148,10 +147,16 @@ def test_nothing_is_printed_if_everything_was_reached(capsys: pytest.CaptureFixt
     assert capsys.readouterr() == ("", "")
 
 
+class Mailer(FSM, name="acme.mailer"):
+    @applies
+    def send(self, context: Context) -> None:
+        pass
+
+
 class Outbox(FSM, name="acme.outbox"):
     @applies
     def send(self, context: Context) -> None:
-        context.run(Put("mail", b""))
+        context.run(Mailer.send())
 
 
 def test_the_report_gives_the_advice_that_fits_a_handler_that_never_succeeded(report: FSMReport) -> None:
