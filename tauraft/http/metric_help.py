@@ -26,7 +26,7 @@ HELP: Final = {
     "tauraft_commit_index": "The last log entry committed.",
     "tauraft_applied_index": "The last log entry applied on this node.",
     "tauraft_entries_behind": "The leader's log entries not yet applied here.",
-    "tauraft_revision": "Commands executed.",
+    "tauraft_revision": "The current revision, which can rise by more than one for a command.",
     "tauraft_proposals_pending": "On the leader: commands waiting to be committed.",
     "tauraft_proposals_failed_total": "Commands that clients had to retry, because this node was overloaded or had no leader.",
     "tauraft_log_fsync_seconds": "The time to make log entries durable.",

@@ -94,14 +94,14 @@ def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> No
     second.propose([nothing])
     second.raft.send_withheld()
     cluster.pump()
-    stamp = second._cluster_clock.stamp()[0]
+    stamp = second.cluster_clock.stamp()[0]
     assert first.machine.now_ns < stamp, "the last entry is not committed"
     assert first.raft.log.last_index == second.raft.log.last_index
     assert first._log.store.read(stop := first.raft.log.last_index, stop + 1, 1)[0].kind is EntryKind.BATCH
     cluster.drops = lambda sender, to, frame: False
     for letter in "bc":
         cluster[letter].raft.become_follower(second.raft.term, None)
-    assert cluster.elect("a")._cluster_clock.stamp()[0] == stamp
+    assert cluster.elect("a").cluster_clock.stamp()[0] == stamp
 
 
 def is_heartbeat(frame: bytes) -> bool:

@@ -77,6 +77,9 @@ class Pod(SimulatedNode):
         replica = self.replica
         return bool(replica and replica.raft.leader and replica.me in replica.machine.membership.all_members())
 
+    def boot_clock_id(self) -> str:
+        return f"{self.peer_id}, booted at {self.clock._started_s}"
+
     async def terminate(self, standby_s: float = 0.0) -> str:
         """Close as a process does on SIGTERM, and exit. Return why the pod could not leave, or an empty string.
 
@@ -175,6 +178,9 @@ class _Host:
         self.required_plugins: list[str] = []
         self.namespaces: dict[str, Namespace] = {}
 
+    def boot_clock_id(self) -> str:
+        return self._pod.boot_clock_id()
+
     def age_s(self) -> float:
         return (self.clock.monotonic_ns() - self._began_ns) / 1e9
 
@@ -238,9 +244,10 @@ class _Participant(product.Participant):
         arguments[0].stop_serving(self._options.namespace + SOCKET)
         return ended
 
-    def _restorer(self, paths: NamespacePaths) -> Restorer:
+    def _restorer(self, paths: NamespacePaths) -> Restorer | None:
         node, name = self._node, self._options.namespace
-        assert self._backup_folder is not None
+        if self._backup_folder is None:
+            return None
         return Restorer(
             self._backup_folder, name, node.registry, node.clock, node.random, node.run_in_thread, self.scratch
         )

@@ -221,6 +221,7 @@ _PLANS: Final = (
         after_restore=(members.restart_the_founder_without_plugins,),
     ),
     ForcedPlan("scaling", _PODS, (deployments.scale_to_both_extremes,)),
+    ForcedPlan("downtime", _PODS, (deployments.stop_a_sole_member,)),
     ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),
     ForcedPlan("final-backups", _PODS, (deployments.terminate_a_removed_pod, deployments.stop_all)),
     ForcedPlan("standbys", _PODS, (deployments.terminate_a_leader_with_a_standby,)),

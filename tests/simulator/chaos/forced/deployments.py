@@ -28,6 +28,23 @@ async def scale_to_both_extremes(stage: Stage) -> None:
         await orchestrator._scale_to_both_extremes()
 
 
+@forces("stop of a sole member counted")
+async def stop_a_sole_member(stage: Stage) -> None:
+    """Stop the last pod twice. The second start reads a clock that is ahead, which ``checkers.cluster_time`` watches."""
+    async with _orchestrating(stage) as orchestrator:
+        await orchestrator._scale_down(1)
+        [pod] = orchestrator._pods
+        for ahead_s in 0, 1_000:
+            with stage.nemesis.workloads[0].idle("no client"):
+                await stage.world.wait_until(lambda: len(stage.machine.sessions) == 0)
+                await pod.stop_without_leaving()
+                pod.clock._started_s -= ahead_s
+                await trio.sleep(15)
+                pod.start()
+                await orchestrator._until_ready()
+            await trio.sleep(2)
+
+
 @forces("rollout with surge", "voter killed for good")
 async def roll_out_and_kill_a_voter(stage: Stage) -> None:
     async with _orchestrating(stage) as orchestrator:
