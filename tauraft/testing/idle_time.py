@@ -78,7 +78,7 @@ class IdleTime:
             local_ns.append(renewals._looks[0][0])
         machine, expiry = replica.machine, (SYSTEM, f"session/{session.id}")
         timers = (at_ns for (at_ns, _), timer in machine.system.timers.items() if (timer.fsm, timer.key) != expiry)
-        now_ns, wall_ns = replica._cluster_clock.stamp()
+        now_ns, wall_ns = replica.cluster_clock.stamp()
         return min(
             min(local_ns) - self._clock.monotonic_ns(),
             next(timers, math.inf) - now_ns,
@@ -95,7 +95,7 @@ class IdleTime:
         session._renewals.due_ns += by_ns
         service._keepalives.ask_at_ns += by_ns
 
-        cluster_clock = replica._cluster_clock
+        cluster_clock = replica.cluster_clock
         now_ns, wall_ns = cluster_clock.stamp()
         self._clock.skipped_ns += by_ns
         cluster_clock.start_leading(replica.raft.term, LogEnd((), now_ns + by_ns, wall_ns))
