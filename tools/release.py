@@ -104,6 +104,7 @@ def _soak(commit: str) -> None:
     """Run ``make soak`` in a clone of the commit, and exit if it fails. The tests need the clone's history."""
     environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
     with tempfile.TemporaryDirectory() as clone:
+        os.chmod(clone, 0o755)  # some tests read the checkout as another user
         _git("clone", "--quiet", "--no-checkout", ".", clone)
         _git("-C", clone, "checkout", "--quiet", "--detach", commit)
         status = subprocess.run(["make", "soak"], cwd=clone, env=environment, check=False).returncode

@@ -84,3 +84,8 @@ def test_a_recorded_release_is_recorded_again_without_a_soak(repository: Path) -
     surface.touch()
     assert record(repository, release).returncode == 0
     assert surface.read_text(encoding="utf-8") == "name tiny\n"
+
+
+def test_other_users_can_read_the_clone_in_which_the_soak_runs(repository: Path) -> None:
+    done = record(repository, commit(repository, "soak:\n\t@ls -ld .\n"))
+    assert "drwxr-xr-x" in done.stdout
