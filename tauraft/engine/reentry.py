@@ -1,0 +1,60 @@
+"""Decides which tasks of a thread may enter a blocking lock with ``reentrant="task"`` again (SAFETY 81).
+
+The lock's handle keeps the threads apart, and counts the acquires. This module only records who acquired each hold.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Hashable, Iterator, Mapping
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary, ref
+
+from tauraft.engine.background import asyncio_loop_here
+from tauraft.engine.bridge import has_ended, scope_here
+
+H = TypeVar("H")
+
+# The latest hold on each lock that this context has acquired or inherited. A copy of a context can outlive it by far.
+_acquired: Final[ContextVar[Mapping[Hashable, ref[Any]]]] = ContextVar("tauraft_reentrant_holds")
+# The event loop, if any, and the task or thread that acquired each hold.
+_origins: Final[WeakKeyDictionary[Any, tuple[object, int]]] = WeakKeyDictionary()
+
+
+def note_acquired(key: Hashable, hold: object) -> None:
+    """Record that the caller has acquired ``hold``. ``key`` identifies the lock and the thread."""
+    _origins[hold] = loop_here(), scope_here()
+    acquired = _acquired.get({})
+    if len(acquired).bit_count() == 1:  # pruning at every size would slow down a holder of thousands of locks
+        acquired = {other: reference for other, reference in acquired.items() if reference() is not None}
+    _acquired.set({**acquired, key: ref(hold)})
+
+
+def own_holds(key: Hashable, newest: H | None) -> Iterator[H]:
+    """Yield the holds that the caller may enter again, unless they are released. ``newest`` is the thread's latest.
+
+    The context's hold comes first, so that a task still learns of its loss after another task has acquired the lock.
+    """
+    reference = _acquired.get({}).get(key)
+    if reference is not None and (inherited := reference()) is not None:
+        yield inherited
+    if newest is not None and _admits_without_context(*_origins[newest]):
+        yield newest
+
+
+def loop_here() -> object:
+    """Return an object that identifies the asyncio or trio loop that runs in this thread, or None."""
+    if (loop := asyncio_loop_here()) is not None:
+        return loop
+    with suppress(KeyError, AttributeError, RuntimeError):  # trio is not imported, half imported or not running
+        return sys.modules["trio.lowlevel"].current_trio_token()
+    return None
+
+
+def _admits_without_context(loop: object, acquirer: int) -> bool:
+    if loop is loop_here():
+        # Outside a loop, the thread proves nothing, because a worker thread runs the calls of many tasks.
+        return loop is not None and acquirer == scope_here()
+    return loop is None or has_ended(acquirer)
