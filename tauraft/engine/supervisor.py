@@ -25,6 +25,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -127,7 +128,8 @@ class Supervisor:
         """Run ``command`` and return its exit code, or -n if signal n killed it. Raise ``OSError`` if it cannot start.
 
         The run includes the command's background processes. Daemons, which have left the command's session, are
-        terminated when all other processes have exited.
+        terminated when all other processes have exited. Besides its standard streams, the command gets only the
+        inheritable descriptors that its arguments name, such as ``/dev/fd/63``. With ``user``, it gets none of those.
 
         - ``env``, ``cwd``, ``user``: The command's environment, working directory and user name.
         - ``stdin``: The command's input, of at most 4 KiB. By default, the command shares this process's input.
@@ -148,7 +150,8 @@ class Supervisor:
                     stack.callback(os.close, reads)
                     stack.callback(os.close, streams[number])
                     readers[reads] = partial(on_output, number)
-            work = partial(_execute, command, env, cwd, account, streams)
+            kept = _named_descriptors(command) if account is None else []
+            work = partial(_execute, command, env, cwd, account, streams, kept)
             state = stack.enter_context(self._shared_state())
             return self._run(guard.GROUP if keep_daemons else guard.SESSION, work, readers, state)
 
@@ -400,6 +403,20 @@ def _account_of(user: str) -> tuple[int, int, list[int]]:
     return entry.pw_uid, entry.pw_gid, os.getgrouplist(user, entry.pw_gid)
 
 
+def _named_descriptors(command: Sequence[str]) -> list[int]:
+    """Return the inheritable descriptors whose paths appear in ``command``, as they do after a shell's ``<(...)``.
+
+    The others are closed, because a daemon that the command starts would keep them, and with them its caller's ``flock``.
+    """
+    named = []
+    for argument in command:
+        for descriptor in map(int, re.findall(r"/(?:dev|proc/self)/fd/([0-9]{1,9})\b", os.fsdecode(argument))):
+            with suppress(OSError):  # the descriptor is not open
+                if descriptor > 2 and os.get_inheritable(descriptor):
+                    named.append(descriptor)
+    return named
+
+
 def _pipe_with(content: bytes) -> int:
     """Return the reading end of a pipe that contains ``content`` and then ends."""
     with _forking:  # another run's worker must not inherit the writing end
@@ -513,6 +530,7 @@ def _execute(
     cwd: str | None,
     account: tuple[int, int, list[int]] | None,
     streams: Mapping[int, int],
+    kept: Sequence[int],
     link: int,
     report: _Report,
 ) -> NoReturn:
@@ -521,8 +539,10 @@ def _execute(
         if account is not None:
             with suppress(OSError):
                 os.fchown(number, *account[:2])  # otherwise the user could not open /dev/stdout
-    os.closerange(3, link)
-    os.closerange(link + 1, _end_of_descriptors())
+    first = 3
+    for end in sorted({link, *kept, _end_of_descriptors()}):
+        os.closerange(first, end)
+        first = end + 1
     if account is not None:
         os.setgroups(account[2])
         os.setgid(account[1])

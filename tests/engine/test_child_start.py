@@ -26,10 +26,23 @@ def test_a_command_closes_only_the_open_descriptors_under_a_huge_limit(monkeypat
     with open(os.devnull) as file:
         inheritable = fcntl.fcntl(file, fcntl.F_DUPFD, 200)
     try:
-        command = ["sh", "-c", f"test -e /dev/fd/1 && test ! -e /dev/fd/{inheritable}"]
+        command = ["sh", "-c", "test -e /dev/fd/1 && test ! -e /dev/fd/$0", str(inheritable)]
         assert Supervisor("test", 1).run_command(command, env=os.environ) == 0
     finally:
         os.close(inheritable)
+
+
+def test_a_command_may_name_a_standard_stream_or_a_closed_descriptor():
+    command = ["sh", "-c", "test -e /dev/fd/1 && test -e /dev/fd/$0 && test ! -e /dev/fd/999999", "2"]
+    assert Supervisor("test", 1).run_command(command, env=os.environ) == 0
+
+
+@pytest.mark.parametrize("is_inheritable", [True, False])
+def test_a_command_gets_a_descriptor_that_it_names_only_if_that_is_inheritable(is_inheritable):
+    with open(os.devnull) as file:
+        os.set_inheritable(file.fileno(), is_inheritable)
+        code = Supervisor("test", 1).run_command(["test", "-e", f"/dev/fd/{file.fileno()}"], env=os.environ)
+    assert (code == 0) == is_inheritable
 
 
 def command_of_demo_node(folder):
