@@ -13,10 +13,15 @@ import pytest
 from anyio.lowlevel import checkpoint
 from asgiref.sync import sync_to_async
 
-from tauraft import errors
+from tauraft import errors, holds
 from tauraft.engine import reentry
+from tauraft.fsm.holds import QueuePosition
+from tauraft.holds import blocking
 from tauraft.testing import MemoryCluster
+from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.async_tests import on_both_backends
+from tests.facade import facades
+from tests.service.machine_replica import MachineHost
 
 either_loop = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 
@@ -240,3 +245,36 @@ def test_a_context_forgets_its_released_holds(cluster):
         return len(reentry._acquired.get())
 
     assert contextvars.Context().run(lock_many_names) < 10
+
+
+# ---- what a caller that waits for itself is told ----
+
+
+@on_both_backends
+@pytest.mark.parametrize(
+    ("make", "timeout", "error"),
+    [
+        (lambda cluster: cluster.lock("x"), None, errors.Deadlock),
+        (lambda cluster: cluster.lock("x", reentrant="task"), 0.01, errors.WaitTimeout),
+        (lambda cluster: cluster.semaphore("x", 1), 0.01, errors.WaitTimeout),
+        (lambda cluster: cluster.rwlock("x").write, None, errors.Deadlock),
+    ],
+)
+async def test_a_failed_wait_in_an_event_loop_names_the_async_cluster(make, timeout, error):
+    with facades.blocking(MachineHost(HOLDERS)) as cluster:  # the clock of a MemoryCluster stands still
+        await in_new_task(make(cluster).acquire)
+        with pytest.raises(error, match=r"event loop.*AsyncCluster"):
+            make(cluster).acquire(timeout)
+
+
+@on_both_backends
+async def test_the_log_line_of_a_long_wait_names_the_event_loop_only_if_the_wait_blocks_it():
+    position = QueuePosition(holder=None, since=None, reason=None, ahead=0)
+    assert "AsyncCluster" in blocking.reminder_of("lock 'x'", None).tell(position)
+    assert "AsyncCluster" not in holds.reminder_of("lock 'x'", None).tell(position)
+
+
+def test_a_nested_lock_says_that_its_caller_already_holds_it(cluster):
+    with cluster.lock("x"), pytest.raises(errors.Deadlock, match=r"already holds.*reentrant=") as raised:
+        cluster.lock("x").acquire()
+    assert len(raised.value.__notes__) == 1
