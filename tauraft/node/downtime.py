@@ -7,6 +7,7 @@ SAFETY 15 gives the reason for each condition. If one fails, or the file is unre
 
 from __future__ import annotations
 
+import math
 import posixpath
 from contextlib import suppress
 from itertools import islice
@@ -14,7 +15,6 @@ from typing import Final
 
 import msgpack
 
-from tauraft.machine.timers import END
 from tauraft.names import is_bundled
 from tauraft.replica import Replica
 from tauraft.storage.file_system import FileSystem, read_checked, write_checked
@@ -54,10 +54,10 @@ class Downtime:
             elapsed_ns = replica.clock.boottime_ns() - stopped_ns
             replica.cluster_clock.saw(term, min(now_ns + elapsed_ns, limit_ns))
 
-    def _limit_ns(self) -> int:
+    def _limit_ns(self) -> float:
         """Return the latest cluster time to which the next start may jump."""
         timers = islice(self._replica.machine.system.timers.items(), MAX_DUE_TIMERS)
         for number, ((deadline_ns, _), timer) in enumerate(timers, 1):
             if number == MAX_DUE_TIMERS or not is_bundled(timer.fsm):
                 return deadline_ns
-        return END
+        return math.inf
