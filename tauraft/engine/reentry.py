@@ -6,9 +6,10 @@ The lock's handle keeps the threads apart, and counts the acquires. This module 
 from __future__ import annotations
 
 import sys
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from types import FrameType
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
@@ -16,16 +17,17 @@ from tauraft.engine.background import asyncio_loop_here
 from tauraft.engine.bridge import has_ended, scope_here
 
 H = TypeVar("H")
+HasBlock = Callable[[FrameType, object], bool]  # whether this frame is inside a ``with`` block of this hold
 
 # The latest hold on each lock that this context has acquired or inherited. A copy of a context can outlive it by far.
 _acquired: Final[ContextVar[Mapping[Hashable, ref[Any]]]] = ContextVar("tauraft_reentrant_holds")
-# The event loop, if any, and the task or thread that acquired each hold.
-_origins: Final[WeakKeyDictionary[Any, tuple[object, int]]] = WeakKeyDictionary()
+# The event loop, if any, and the task or thread that acquired each hold, and how to recognize its blocks.
+_origins: Final[WeakKeyDictionary[Any, tuple[object, int, HasBlock]]] = WeakKeyDictionary()
 
 
-def note_acquired(key: Hashable, hold: object) -> None:
+def note_acquired(key: Hashable, hold: object, has_block: HasBlock) -> None:
     """Record that the caller has acquired ``hold``. ``key`` identifies the lock and the thread."""
-    _origins[hold] = loop_here(), scope_here()
+    _origins[hold] = loop_here(), scope_here(), has_block
     acquired = _acquired.get({})
     if len(acquired).bit_count() == 1:  # pruning at every size would slow down a holder of thousands of locks
         acquired = {other: reference for other, reference in acquired.items() if reference() is not None}
@@ -40,7 +42,7 @@ def own_holds(key: Hashable, newest: H | None) -> Iterator[H]:
     reference = _acquired.get({}).get(key)
     if reference is not None and (inherited := reference()) is not None:
         yield inherited
-    if newest is not None and _admits_without_context(*_origins[newest]):
+    if newest is not None and _admits_without_context(newest):
         yield newest
 
 
@@ -53,8 +55,16 @@ def loop_here() -> object:
     return None
 
 
-def _admits_without_context(loop: object, acquirer: int) -> bool:
+def _admits_without_context(hold: object) -> bool:
+    loop, acquirer, has_block = _origins[hold]
     if loop is loop_here():
         # Outside a loop, the thread proves nothing, because a worker thread runs the calls of many tasks.
-        return loop is not None and acquirer == scope_here()
+        return _is_called_from_block(hold, has_block) if loop is None else acquirer == scope_here()
     return loop is None or has_ended(acquirer)
+
+
+def _is_called_from_block(hold: object, has_block: HasBlock) -> bool:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not has_block(frame, hold):
+        frame = frame.f_back
+    return frame is not None

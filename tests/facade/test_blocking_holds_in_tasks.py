@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import random
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 
 import anyio
 import pytest
@@ -182,6 +182,26 @@ async def test_another_task_may_release_through_another_handle(cluster, lock):
     await in_new_task(lock.acquire)
     cluster.lock("x", reentrant="task").release()
     assert not lock.locked()
+
+
+def test_a_block_admits_the_code_that_it_calls_in_another_context(cluster, lock):
+    with lock:
+        assert contextvars.Context().run(enters, cluster.lock("x", reentrant="task", timeout=0))
+
+
+def test_a_generator_that_is_resumed_in_new_contexts_enters_only_its_own_hold(lock):
+    def stream():
+        with lock:
+            while True:
+                yield enters(lock)
+
+    with closing(stream()) as first, closing(stream()) as second:
+        assert contextvars.Context().run(next, first)
+        assert contextvars.Context().run(next, first)
+        assert not enters(lock)
+        lock.break_("test")
+        assert contextvars.Context().run(next, second)
+        assert not contextvars.Context().run(next, first)
 
 
 def test_a_copied_context_does_not_admit_another_thread(lock):
