@@ -199,9 +199,9 @@ class AsyncDoubleBarrier:
         Raises ``BrokenBarrier`` if another party inside was lost, and ``NotHolder`` if this task or thread has not
         entered. Whether the call returns or raises, this party has left and the others no longer wait for it.
 
-        Call ``leave()`` from the task or thread that called ``enter()``. Wrapping either call in ``asyncio.wait_for``
-        or ``shield`` is fine. Once the task or thread that entered has finished, any other may call ``leave()`` on the
-        same handle in its place.
+        Call ``leave()`` from the task or thread that called ``enter()``. With an async handle, either call may be
+        wrapped in ``asyncio.wait_for`` or ``shield``. Once the task or thread that entered has finished, any other may
+        call ``leave()`` on the same handle in its place.
 
         - ``timeout``: How many seconds to wait before raising ``WaitTimeout``. None waits forever.
         """
