@@ -6,7 +6,7 @@ keepalives would have made them. That is safe only because one thread runs the s
 their classes have no methods for it, and this module uses their private attributes.
 
 Everything else still happens step by step. A skip begins one keepalive period after the last change, and ends at least
-one period before the next deadline. It lasts whole periods, so the keepalives keep their phase. It does not move trio's
+one period before the next deadline. It lasts whole periods, rounded down by less than 2 ms. It does not move trio's
 clock, whose floats would become too coarse after some months. There is therefore no skip while any task other than
 those in ``_KNOWN_SLEEPERS`` has a deadline.
 """
@@ -31,6 +31,10 @@ from tauraft.service.command_service import CommandService
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
     from tauraft.testing.stepped_engine import SteppedClock
+
+# Multiples of this are exact both in nanoseconds and as float seconds. After a skip of any other length, ``advance``
+# could end a nanosecond early.
+_EXACT_NS: Final = SECOND_NS // 512
 
 # Each of these either repeats work that has no effect in an idle cluster, or waits for a time in ``_until_due_ns``.
 _KNOWN_SLEEPERS: Final = frozenset(
@@ -65,7 +69,7 @@ class IdleTime:
             return 0.0
         self._not_before_ns = now_ns + period_ns
         idle_ns = int(min(most_s * SECOND_NS, self._until_due_ns(replica, service, session)))
-        skipped_ns = (idle_ns // period_ns - 1) * period_ns
+        skipped_ns = (idle_ns // period_ns - 1) * period_ns // _EXACT_NS * _EXACT_NS
         if skipped_ns <= 0 or _has_unknown_deadline(trio.lowlevel.current_root_task()):
             return 0.0
         self._jump(replica, service, session, skipped_ns)

@@ -108,6 +108,8 @@ class RunningCode:
         self._test = (threading.current_thread(), _task_here())
         self._actors: dict[Any, _Actor] = {}
         self._advancing: list[threading.Thread] = []
+        # The real time at which ``has_new_thread`` first saw each thread. The test's own may have started tasks.
+        self._seen_at_s = {thread: -math.inf for thread in threading.enumerate() if thread not in self._test}
         self._is_closed = self._has_warned = False
 
     # Called from any thread.
@@ -153,6 +155,16 @@ class RunningCode:
     def is_busy(self, waited_s: float) -> bool:
         """Return whether time must stand still. ``waited_s`` is the real time since this last returned True, or 0."""
         return sum(self._is_busy(actor, waited_s) for actor in self._all()) > 0
+
+    def has_new_thread(self) -> bool:
+        """Return whether a thread that has not called the cluster yet has appeared within the last ``WAIT_S``.
+
+        It may be a worker that is still starting. A skip of idle time would end ``advance`` before its first call.
+        """
+        now_s = time.monotonic()
+        unknown = set(threading.enumerate()) - {threading.current_thread(), *self._advancing, *self._actors.copy()}
+        seen_at_s = [self._seen_at_s.setdefault(one, now_s) for one in unknown if not one.name.startswith("tauraft")]
+        return any(now_s - at_s < WAIT_S for at_s in seen_at_s)
 
     def note_passing(self, seconds: float) -> None:
         """Record that ``seconds`` of simulated time pass."""

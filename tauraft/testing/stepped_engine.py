@@ -283,7 +283,7 @@ class SteppedEngine(Engine):
                 if is_over():
                     return
                 # A skip would not count towards the target of another thread's advance.
-                may_skip = len(self._advances) == 1 and not self.has_posts()
+                may_skip = len(self._advances) == 1 and not self.has_posts() and not self.running_code.has_new_thread()
                 if may_skip and (skipped_s := self.skip_idle(target_s - self.time.now_s)):
                     self.running_code.note_passing(skipped_s)
                     target_s -= skipped_s

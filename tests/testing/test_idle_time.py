@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from random import Random
@@ -15,7 +16,7 @@ from tauraft import LockLost, QueueEmpty, SessionLost
 from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.names import SYSTEM
 from tauraft.protocol.operators import RevokeSession
-from tauraft.testing import MemoryCluster
+from tauraft.testing import MemoryCluster, running_code
 from tauraft.testing.idle_time import _has_unknown_deadline
 from tauraft.testing.stepped_engine import SteppedEngine
 from tauraft_primitives.locks.messages import Acquire
@@ -120,6 +121,29 @@ def test_years_pass_with_exact_deadlines_and_holds_stay_held(session_ttl: float)
         cluster.advance(0.001)
         assert cluster.kv.get("offer") is None
         plain.check()
+
+
+def test_a_skip_loses_no_nanosecond_so_a_rate_limit_refills_on_time() -> None:
+    with MemoryCluster() as cluster:
+        limit = cluster.rate_limit("mails", rate=0.01, burst=1)
+        for seconds in range(90, 100):
+            assert limit.try_acquire()
+            cluster.advance(seconds)
+            assert not limit.try_acquire()
+            cluster.advance(100 - seconds)
+
+
+def test_a_new_thread_gets_real_time_for_its_first_call_before_a_skip(monkeypatch: pytest.MonkeyPatch) -> None:
+    with MemoryCluster() as cluster, ExitStack() as stack:
+        is_over = threading.Event()
+        worker = threading.Thread(target=is_over.wait)
+        worker.start()
+        stack.callback(worker.join)
+        stack.callback(is_over.set)
+        for wait_s, skips in ((DAY, False), (0, True)):
+            monkeypatch.setattr(running_code, "WAIT_S", wait_s)
+            cluster.advance(30)
+            assert (engine_of(cluster).time.skipped_ns > 0) == skips
 
 
 def test_a_jobs_wait_times_out_on_time() -> None:
