@@ -40,6 +40,7 @@ class NodeFacts:
 
     def __init__(self, node: NamespaceHost, options: ClusterOptions) -> None:
         self._node, self._options = node, options
+        self._release = tauraft.__version__  # this opens a file, which fails later if the process leaks descriptors
         self._disk_probes = trio.CapacityLimiter(MAX_DISK_PROBES)
 
     async def collect(self, others: Sequence[str]) -> dict[str, Any]:
@@ -52,7 +53,7 @@ class NodeFacts:
         node = self._node
         out_of_reach: list[str] = []
         facts: dict[str, Any] = {
-            "release": tauraft.__version__,
+            "release": self._release,
             "python": platform.python_version(),
             "recursion_limit": sys.getrecursionlimit(),
             "wall_ns": node.clock.wall_ns(),
