@@ -28,6 +28,11 @@ def uploaded(files: Any, path: str) -> AbstractContextManager[BinaryIO]:
     return _committed_when_complete(files, path)
 
 
+def partial_name(path: str) -> str:
+    """Return a new name for an incomplete version of ``path``, because overlapping backups must not share a file."""
+    return f"{path}.{secrets.token_hex(4)}.partial"
+
+
 def protocols_of(files: Any) -> tuple[str, ...]:
     return (files.protocol,) if isinstance(files.protocol, str) else tuple(files.protocol)
 
@@ -64,7 +69,7 @@ def _committed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
 
 @contextmanager
 def _renamed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
-    partial = f"{path}.{secrets.token_hex(4)}.partial"  # overlapping uploads must not share a file
+    partial = partial_name(path)
     create = _sftp_file if "sftp" in protocols_of(files) else _ftp_file
     try:
         with create(files.ftp, partial) as out:

@@ -149,3 +149,21 @@ def test_only_a_refused_checksum_gets_advice_about_checksums(store, monkeypatch,
         trio.run(FsspecStorage("memory://bucket", "/raft/a").write, "x", [b"x"])
     for raised in manual, automatic:
         assert ("AWS_REQUEST_CHECKSUM_CALCULATION=when_required" in str(raised.value)) == is_advised
+
+
+def test_overlapping_local_backups_do_not_mix(store):
+    with written("app.tar") as first:
+        first.write(b"first")
+        with written("app.tar") as second:
+            second.write(b"second")
+        assert Path("app.tar").read_bytes() == b"second"
+    assert stored() == {"app.tar": b"first"}
+
+
+def test_a_local_backup_deletes_only_what_its_killed_predecessors_left(store):
+    others = {"app.tar.mine.partial", "app.tar.1.0123abcd.partial"}
+    for name in "app.tar.0123abcd.partial", *others:
+        Path(name).touch()
+    with written("app.tar"):
+        assert "app.tar.0123abcd.partial" not in stored()
+    assert set(stored()) == {"app.tar", *others}
