@@ -65,13 +65,13 @@ lint: $(READY)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo --no-cache
-	$(BIN)/python -m tauraft.twin --check
+	$(BIN)/python -m tauraft.util.twin --check
 	$(BIN)/python -m tools.catalog
 
 fix: $(READY)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
-	$(BIN)/python -m tauraft.twin --write
+	$(BIN)/python -m tauraft.util.twin --write
 	$(BIN)/python -m tools.catalog --write
 
 docs: $(READY)

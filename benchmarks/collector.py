@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from multiprocessing.connection import Connection
 
 import tauraft
-from tauraft.cli.up import COLLECT_AFTER
+from tauraft.cli.commands.up import COLLECT_AFTER
 
 VOTERS = 3
 KEYS = 1_000

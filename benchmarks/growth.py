@@ -32,7 +32,7 @@ from typing import Any
 
 import tauraft
 from benchmarks.crowds import CROWDS
-from tauraft.replica.proposing import proposals
+from tauraft.server.replica.proposing import proposals
 
 NAMESPACE = "/raft/growth"
 VALUE = b"v" * 100

@@ -35,12 +35,12 @@ POINTS: Final = (
     ("tauraft.client.session", "Session.submit", "the engine takes the command", ""),
     ("tauraft.client.session", "Session.ask", "the engine takes the query", ""),
     ("tauraft.client.session", "Session.received", "an answer arrives", ""),
-    ("tauraft.service.command_service", "CommandService._heard", "hears the client", ""),
-    ("tauraft.replica.replica", "Replica._send", "sends to members", "has sent"),
-    ("tauraft.replica.replica", "Replica.frames_received", "hears a member", ""),
-    ("tauraft.service.command_service", "CommandService.applied", "has applied", ""),
+    ("tauraft.server.service.command_service", "CommandService._heard", "hears the client", ""),
+    ("tauraft.server.replica.replica", "Replica._send", "sends to members", "has sent"),
+    ("tauraft.server.replica.replica", "Replica.frames_received", "hears a member", ""),
+    ("tauraft.server.service.command_service", "CommandService.applied", "has applied", ""),
     ("tauraft.transport.libp2p.message_stream", "Libp2pMessageStream.send", "sends a message", ""),
-    ("tauraft.replica.applying", "Applying.apply", "applies", ""),
+    ("tauraft.server.replica.applying", "Applying.apply", "applies", ""),
     ("os", "fdatasync", "begins to write to the disk", "has written"),
 )
 WARMING_UP: Final = 100  # calls that are not counted

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 import msgpack
 
 from tauraft.records import dataclass
-from tauraft.user_input import clean, decode
+from tauraft.util.user_input import clean, decode
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

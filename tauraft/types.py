@@ -16,8 +16,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, overload
 
 import tauraft
-from tauraft.names import is_bundled
 from tauraft.records import loads_old_pickles
+from tauraft.util.names import is_bundled
 
 if TYPE_CHECKING:
     import pyarrow
@@ -354,7 +354,7 @@ class Rows(Sequence[tuple[Any, ...]]):
         Columns keep their types even if there are no rows. ``HUGEINT`` becomes ``decimal256``, and ``UUID`` and
         ``JSON`` become strings.
         """
-        from tauraft.arrow import table_of
+        from tauraft.util.arrow import table_of
 
         return table_of(self.columns, self.types, self.rows)
 

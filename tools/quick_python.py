@@ -35,10 +35,11 @@ from typing import Any
 ROOT = Path(__file__).parents[1]
 PR_SET_CHILD_SUBREAPER = 36
 PRELOADED = (
-    "tauraft.cli.main", "tauraft.cli.up", "tauraft.cli.cluster",
+    "tauraft.cli.main", "tauraft.cli.commands.up", "tauraft.cli.commands.cluster",
     "tauraft_plugins.kv.cli", "tauraft_plugins.locks.cli", "tauraft_plugins.queues.cli",
     "tauraft.facade._blocking.cluster", "tauraft.facade.cluster", "tauraft.node.host", "tauraft.node.namespace",
-    "tauraft.transport.libp2p.transport", "tauraft.sql.recorder", "tauraft.node.participant",
+    "tauraft.transport.libp2p.transport", "tauraft.server.sql.recorder", "tauraft.node.participant",
+    "tauraft.cli.up", "tauraft.cli.cluster", "tauraft.sql.recorder",  # their paths in releases up to 0.9.0
     *(plugin.module for plugin in metadata.entry_points(group="tauraft")),
 )  # fmt: skip
 
@@ -223,8 +224,9 @@ def main() -> None:
         with suppress(ModuleNotFoundError):  # another source tree may not have this module
             __import__(module)
     if "tauraft" in sys.modules:
-        with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
-            import_module("tauraft.plugin_finder").find_plugins()
+        for finder in ("tauraft.fsm.plugin_finder", "tauraft.plugin_finder"):  # releases up to 0.9.0 have the second
+            with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
+                import_module(finder).find_plugins()
     gc.collect()
     gc.freeze()
     connection.send(b"ready")

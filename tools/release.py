@@ -46,8 +46,8 @@ PACKAGES: Final = ("", "plugins", "primitives", "integrations")
 NOT_INHERITED: Final = ("ARGS", "GNUMAKEFLAGS", "MAKEFLAGS", "PYTEST_ADDOPTS", "PYTHONPATH")
 DESCRIBE: Final = """
 import json, sys
-from tauraft.http.contributions import endpoints_of
-from tauraft.http.openapi import describe
+from {package}.contributions import endpoints_of
+from {package}.openapi import describe
 json.dump(describe(endpoints_of((), sys.exit)), sys.stdout)
 """
 
@@ -75,8 +75,9 @@ def keep(commit: str) -> Path:
             stdout=subprocess.PIPE,
             check=True,
         )
-        if (tree / "tauraft/http/openapi.py").exists():
-            description = subprocess.check_output([sys.executable, "-P", "-c", DESCRIBE], env=path, cwd=tree)
+        for module in tree.glob("tauraft/http/**/openapi.py"):  # its folder depends on the release
+            describe = DESCRIBE.format(package=".".join(module.parent.relative_to(tree).parts))
+            description = subprocess.check_output([sys.executable, "-P", "-c", describe], env=path, cwd=tree)
             (place / "openapi.json.gz").write_bytes(gzip.compress(description, mtime=0))
         if is_new:
             messages = subprocess.check_output([sys.executable, "-P", RELEASED / "messages.py"], env=path, cwd=tree)

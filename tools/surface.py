@@ -310,9 +310,9 @@ def _routes() -> Iterator[str]:
     numbers = Numbers()
     console = Console(SimpleNamespace(namespace="/raft/surface"), numbers, time.time)
     yield from walk(_application(None, "", console, numbers).routes, "")
-    if _is_there("tauraft.http.contributions"):
-        from tauraft.http.contributions import endpoints_of
-
+    # Releases up to 0.9.0 have the second path.
+    for module in filter(_is_there, ("tauraft.http.api.contributions", "tauraft.http.contributions")):
+        endpoints_of = importlib.import_module(module).endpoints_of
         yield "route GET /v1/openapi.json"
         for endpoint in endpoints_of((), sys.exit):
             yield f"route {endpoint.route.method} /v1{endpoint.route.path}"

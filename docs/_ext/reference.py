@@ -204,8 +204,8 @@ def _paragraph(text: str) -> nodes.paragraph:
 
 class SqlViews(Directive):
     def run(self) -> list[nodes.Node]:
-        from tauraft.machine.registry import load_plugins
-        from tauraft.sql.columns import describe_table
+        from tauraft.server.sql.columns import describe_table
+        from tauraft.server.state_machine.registry import load_plugins
 
         registry = load_plugins()
         newest = {name: version for name, version, _ in sorted(registry.supported())}

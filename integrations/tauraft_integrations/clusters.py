@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import tauraft
-from tauraft.user_input import boolean, clean, listed, seconds, whole
+from tauraft.util.user_input import boolean, clean, listed, seconds, whole
 
 AnyCluster: TypeAlias = tauraft.Cluster | tauraft.Client
 

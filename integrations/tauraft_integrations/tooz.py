@@ -26,7 +26,7 @@ from tooz import coordination, locking, utils
 
 import tauraft
 from tauraft.types import as_seconds
-from tauraft.user_input import boolean
+from tauraft.util.user_input import boolean
 from tauraft_integrations.clusters import START_S, Address, AnyCluster
 
 F = TypeVar("F", bound=Callable[..., Any])

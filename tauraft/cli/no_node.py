@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 from tauraft.errors import DataDirectoryError
 from tauraft.storage.data_dir import encode_namespace, is_held, state_directory, why_halted
-from tauraft.user_input import meant
+from tauraft.util.user_input import meant
 
 MAX_LISTED: Final = 10
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tauraft import system
 from tauraft.cli.http_server import pop_http_options, served
 from tauraft.cli.output import print_notice
 from tauraft.cli.target import Target, data_directory_of
+from tauraft.util import system
 
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client, Cluster
@@ -33,9 +33,9 @@ def long_running(
     ``interrupt`` is called if work is still running after ``shutdown_timeout``. The session lasts until it returns, so it
     can tell the work to stop and wait for its cleanup.
     """
+    from tauraft.cli.commands.up import closed_at_end
     from tauraft.cli.signals import ended_by_signals
-    from tauraft.cli.supervisor import supervised
-    from tauraft.cli.up import closed_at_end
+    from tauraft.cli.systemd import supervised
 
     system.require_posix(f"`{label}`", "run it in WSL or in a container")
     with ended_by_signals():

@@ -20,7 +20,7 @@ from functools import partial
 from types import FrameType
 from typing import Final
 
-from tauraft.system import SAME_SIGTERM_S
+from tauraft.util.system import SAME_SIGTERM_S
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 # The main thread is interrupted repeatedly, because on a busy machine it may block after the first time.

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, BinaryIO, Final
 
-from tauraft.backup_errors import is_missing_bucket
+from tauraft.util.backup_errors import is_missing_bucket
 
 CLEANUP_TIMEOUT_S: Final = 5.0
 

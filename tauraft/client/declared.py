@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from tauraft.client.waiters import NEVER, Step, Submission, timed_out
-from tauraft.fsm.caller_types import Types
-from tauraft.logs import get_logger
+from tauraft.fsm.codecs.caller_types import Types
+from tauraft.util.logs import get_logger
 
 _log = get_logger("tauraft.client")
 

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from tauraft import errors
-from tauraft.client.connector import Connector, Dialer
+from tauraft.client.links.connector import Connector, Dialer
 from tauraft.client.session import Session
 from tauraft.limits import SECOND_NS
 from tauraft.protocol import Hello

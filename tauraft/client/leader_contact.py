@@ -1,7 +1,7 @@
 """Decides whether a client's watches are cut off from the cluster (docs/internals/watches.md).
 
 A lack of events does not show whether a watch is cut off or its rows are simply unchanged. While a client has watches,
-it therefore probes its replica (``protocol.probe``). The watches are cut off if a probe is not answered in time. This
+it therefore probes its replica (``protocol``). The watches are cut off if a probe is not answered in time. This
 covers every cause: no connection, a replica without a leader, and one that is frozen, far behind or unable to write.
 
 Like the session that owns it, this class never awaits. Times are CLOCK_BOOTTIME in ns.
@@ -14,8 +14,7 @@ from typing import Final
 
 from tauraft.client.waiters import NEVER
 from tauraft.limits import SECOND_NS
-from tauraft.protocol import Link
-from tauraft.protocol.probe import PROBE
+from tauraft.protocol import PROBE, Link
 
 PROBE_EVERY_NS: Final = 3 * SECOND_NS
 # An election, a move to another replica and the start of a relay all normally take less than this.

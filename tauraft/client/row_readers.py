@@ -11,10 +11,10 @@ from typing import Any
 
 from tauraft import errors
 from tauraft.fsm import TableName
-from tauraft.fsm.caller_types import difference, layout_of
-from tauraft.fsm.codec import compile_codec
-from tauraft.names import is_bundled
+from tauraft.fsm.codecs.caller_types import difference, layout_of
+from tauraft.fsm.codecs.codec import compile_codec
 from tauraft.protocol import TableLayouts
+from tauraft.util.names import is_bundled
 
 
 class RowReader:

@@ -69,9 +69,10 @@ from tauraft.client.waiters import (
 )
 from tauraft.client.watch import Subscription, Subscriptions
 from tauraft.engine.stalls import Stall
-from tauraft.fsm.caller_types import NO_TYPES, Types
+from tauraft.fsm.codecs.caller_types import NO_TYPES, Types
 from tauraft.limits import MAX_UNANSWERED, MAX_UNANSWERED_BYTES, SECOND_NS
 from tauraft.protocol import (
+    PROBE_ANSWER,
     TRY_NS,
     Alive,
     Answer,
@@ -102,7 +103,6 @@ from tauraft.protocol import (
 )
 from tauraft.protocol.calls import is_idempotent, is_linearizable_read
 from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, RENEWAL_NS, TOO_EARLY
-from tauraft.protocol.probe import PROBE_ANSWER
 
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
 RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tauraft import errors
-from tauraft.fsm.caller_types import MessageTypes, Name, Types
+from tauraft.fsm.codecs.caller_types import MessageTypes, Name, Types
+from tauraft.fsm.codecs.payloads import answer_lost
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.fsm.payloads import answer_lost
 from tauraft.protocol import Call, Link, MalformedFrame
 from tauraft.protocol.calls import COMPARE_TYPES
 

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import Final, TypeAlias
 
 from tauraft.errors import TauraftError, Unavailable, WaitTimeout, decode
-from tauraft.fsm.caller_types import NO_TYPES
+from tauraft.fsm.codecs.caller_types import NO_TYPES
 from tauraft.protocol import Ask, Call
 
 Done: TypeAlias = Callable[[bytes | None, BaseException | None], object]

@@ -28,7 +28,7 @@ from tauraft.client.leader_contact import LeaderContact
 from tauraft.client.row_readers import RowReader, choose_reader, readers_of, unreadable_rows
 from tauraft.engine.bridge import Feed
 from tauraft.fsm import TableName
-from tauraft.fsm.codec import CodecError, compile_codec
+from tauraft.fsm.codecs.codec import CodecError, compile_codec
 from tauraft.limits import MAX_KEY_BYTES
 from tauraft.protocol import (
     Credit,

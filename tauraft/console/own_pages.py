@@ -230,7 +230,7 @@ def _readable_row(row: str, blobs: set[str]) -> str:
 
 
 def _readable_blob(field: object) -> object:
-    """Decode the history's two forms of bytes (see ``tauraft.sql.columns``), unless the bytes are not UTF-8."""
+    """Decode the history's two forms of bytes (see ``tauraft.server.sql.columns``), unless the bytes are not UTF-8."""
     if isinstance(field, str):
         with suppress(ValueError):
             if field.startswith(r"\b64:"):

@@ -1,6 +1,6 @@
 """The Raft algorithm without I/O: this package has no clocks, no logging and no async code.
 
-The *driver* (``tauraft.replica``) reports events to a ``Raft`` object by calling ``tick``, ``step`` and ``propose``. It
+The *driver* (``server.replica``) reports events to a ``Raft`` object by calling ``tick``, ``step`` and ``propose``. It
 then performs the work that the object returns::
 
     while raft.has_ready():

@@ -1,6 +1,6 @@
 """Log entries, membership and the messages between replicas, as plain values.
 
-All values here are treated as immutable and compare by value. ``tauraft/replica/wire.py`` encodes the messages.
+All values here are treated as immutable and compare by value. ``tauraft/server/replica/wire.py`` encodes the messages.
 
 A message identifies its sender and receiver as *members*, by peer id and incarnation (a random number that is created
 with the log). A peer whose disk was wiped is therefore a new member, and does not inherit its earlier votes. A message

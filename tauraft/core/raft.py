@@ -19,7 +19,7 @@ Membership changes are the exception: before a change is applied, a commit index
 Without this write, a restarted replica would fall back to the old membership until another member told it of the
 commit. The only members that know of the commit might be those that the change removed.
 
-All calls come from the thread of the driver (``tauraft/replica``). An incoming message can raise only
+All calls come from the thread of the driver (``tauraft/server/replica``). An incoming message can raise only
 ``CommittedEntryConflict`` or ``AcknowledgedEntriesLost``. Both mean that one of Raft's guarantees has already been
 violated.
 """

@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
-from tauraft.addresses import is_name, normal
 from tauraft.discovery.discovery import Found, Way
 from tauraft.engine.resolver import look_up
-from tauraft.host_faults import ShortageLog
 from tauraft.limits import MAX_MET
-from tauraft.logs import get_logger
+from tauraft.util.addresses import is_name, normal
+from tauraft.util.host_faults import ShortageLog
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from dns.resolver import Resolver

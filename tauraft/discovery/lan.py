@@ -27,13 +27,13 @@ import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tauraft.addresses import is_address, split_address
 from tauraft.discovery.discovery import Found, OwnNode, Way
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.host_faults import ShortageLog, is_transient
 from tauraft.limits import MAX_TOLD_ADDRESSES
-from tauraft.logs import get_logger
-from tauraft.recent_map import RecentMap
+from tauraft.util.addresses import is_address, split_address
+from tauraft.util.host_faults import ShortageLog, is_transient
+from tauraft.util.logs import get_logger
+from tauraft.util.recent_map import RecentMap
 
 if TYPE_CHECKING:
     from zeroconf import ServiceStateChange, Zeroconf

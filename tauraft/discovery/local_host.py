@@ -30,18 +30,18 @@ from weakref import WeakSet
 
 import trio
 
-from tauraft import forks
-from tauraft.addresses import is_address, is_loopback
 from tauraft.discovery.discovery import Found, Way
-from tauraft.engine.beat import next_beat
-from tauraft.host_faults import ShortageLog, is_transient
-from tauraft.logs import get_logger
-from tauraft.recent_map import RecentMap
+from tauraft.engine.periodic import next_beat
 from tauraft.storage.data_dir import check_private, encode_namespace, make_state_directory
 from tauraft.storage.host_identity import boot_id
 from tauraft.storage.processes import name_of_space, process_start
 from tauraft.storage.volume import take_back
-from tauraft.system import fcntl
+from tauraft.util import forks
+from tauraft.util.addresses import is_address, is_loopback
+from tauraft.util.host_faults import ShortageLog, is_transient
+from tauraft.util.logs import get_logger
+from tauraft.util.recent_map import RecentMap
+from tauraft.util.system import fcntl
 
 _log = get_logger("tauraft.discovery")
 FASTEST_S = 0.05

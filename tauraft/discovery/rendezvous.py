@@ -21,13 +21,10 @@ from typing import Final
 
 import trio
 
-from tauraft.addresses import is_loopback, meant_peer, plain
 from tauraft.discovery.discovery import Found, OwnNode, Way
 from tauraft.errors import InvalidNamespace, WrongKey
-from tauraft.fsm.codec import CodecError, compile_codec
+from tauraft.fsm.codecs.codec import CodecError, compile_codec
 from tauraft.limits import MAX_TOLD_ADDRESSES
-from tauraft.logs import get_logger
-from tauraft.names import check_namespace
 from tauraft.records import dataclass
 from tauraft.transport.transport import (
     CONNECT_TIMEOUT_S,
@@ -37,6 +34,9 @@ from tauraft.transport.transport import (
     Transport,
     TransportError,
 )
+from tauraft.util.addresses import is_loopback, meant_peer, plain
+from tauraft.util.logs import get_logger
+from tauraft.util.names import check_namespace
 
 log = get_logger("tauraft.discovery")
 

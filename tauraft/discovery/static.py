@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 
-from tauraft.addresses import split_address
 from tauraft.discovery.discovery import Found
 from tauraft.transport.transport import CONNECT_TIMEOUT_S
+from tauraft.util.addresses import split_address
 
 
 class StaticDiscoverer:

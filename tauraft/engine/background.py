@@ -31,8 +31,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tauraft.engine.failures import AsException, is_in_trio_task
 from tauraft.engine.running_blocks import despite_lost_holds
-from tauraft.logs import get_logger
 from tauraft.types import as_seconds
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     import asyncio

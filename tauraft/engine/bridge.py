@@ -32,12 +32,13 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from tauraft import errors, forks
+from tauraft import errors
 from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run, report_start
 from tauraft.engine.claim_gate import ClaimGate
 from tauraft.engine.running_blocks import blocks_here, ending_waits, note_loss_seen
-from tauraft.logs import get_logger
-from tauraft.system import allocate_lock
+from tauraft.util import forks
+from tauraft.util.logs import get_logger
+from tauraft.util.system import allocate_lock
 
 if TYPE_CHECKING:
     import asyncio

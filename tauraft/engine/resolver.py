@@ -14,8 +14,10 @@ from typing import Final, TypeVar
 import ifaddr
 import trio
 
-from tauraft.addresses import is_name, place_at, split_address
 from tauraft.engine.worker_threads import run_in_thread
+from tauraft.util.addresses import is_name, place_at, split_address
+from tauraft.util.host_faults import ShortageLog
+from tauraft.util.logs import get_logger
 
 R = TypeVar("R")
 
@@ -57,3 +59,23 @@ def interface_ips() -> list[str]:
             if not ip.startswith(("fe80:", "169.254.")):
                 found.append(ip)
     return found
+
+
+# Tracks the IP addresses of this host for one listener. The query needs a socket, so it can fail for a moment.
+
+_log = get_logger("tauraft.transport")
+
+
+class Interfaces:
+    def __init__(self) -> None:
+        self._ips: list[str] | None = None
+        self._shortages = ShortageLog(_log, "list this host's network interfaces")
+
+    def ips(self) -> list[str]:
+        """Return the current addresses, or the previous ones during a shortage. The first call may raise ``OSError``."""
+        if self._ips is None:
+            self._ips = interface_ips()
+        else:
+            with self._shortages.tolerated():
+                self._ips = interface_ips()
+        return self._ips

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tauraft import gc_time
 from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
+from tauraft.util import gc_time
 
 SHORTEST_NS: Final = SECOND_NS // 10
 MAX_STALLS: Final = 64

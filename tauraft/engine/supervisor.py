@@ -38,13 +38,14 @@ from datetime import timedelta
 from functools import partial
 from typing import IO, Any, Final, NoReturn
 
-from tauraft import errors, forks, system
-from tauraft.engine import child_logs, forked_call, guard, job_process
+from tauraft import errors
 from tauraft.engine.bridge import SignalState
 from tauraft.engine.failures import in_words
-from tauraft.engine.guard import RunState
-from tauraft.logs import get_logger
+from tauraft.engine.processes import child_logs, forked_call, guard, job_process
+from tauraft.engine.processes.guard import RunState
 from tauraft.types import as_seconds
+from tauraft.util import forks, system
+from tauraft.util.logs import get_logger
 
 _log: Final = get_logger("tauraft.supervisor")
 
@@ -183,8 +184,8 @@ class Supervisor:
         """
         import subprocess
 
-        from tauraft.engine import spawned_call
-        from tauraft.engine.interpreter import find_interpreter
+        from tauraft.engine.processes import spawned_call
+        from tauraft.engine.processes.interpreter import find_interpreter
 
         if (python := find_interpreter()) is None:
             raise OSError(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import threading
 
-from tauraft import forks
+from tauraft.util import forks
 
 _guard = threading.RLock()  # reentrant, because a signal handler may close a cluster at any line
 _wanted: dict[int, float] = {}  # the interval that each user of ``lower`` wants, by the user's id()

@@ -20,9 +20,9 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from tauraft.debuggers import hide_from_debuggers
-from tauraft.host_faults import RETRY_AFTER_S, ShortageLog
-from tauraft.logs import get_logger
+from tauraft.util.debuggers import hide_from_debuggers
+from tauraft.util.host_faults import RETRY_AFTER_S, ShortageLog
+from tauraft.util.logs import get_logger
 
 R = TypeVar("R")
 

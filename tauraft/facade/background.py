@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeVar
 from tauraft import errors
 from tauraft.engine.failures import AsException
 from tauraft.handle import AsyncBackgroundWork, AsyncHolder, AsyncTasks, despite_lost_holds
-from tauraft.logs import get_logger
+from tauraft.util.logs import get_logger
 
 W = TypeVar("W", bound=AsyncBackgroundWork)
 

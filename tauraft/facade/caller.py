@@ -13,8 +13,8 @@ from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
-from tauraft.engine import job_process
 from tauraft.engine.bridge import AsyncPending, SignalState
+from tauraft.engine.processes import job_process
 from tauraft.facade import version_checks
 from tauraft.facade.caller_core import (
     CLOSE_TIMEOUT_S,
@@ -27,8 +27,8 @@ from tauraft.facade.caller_core import (
     unpacked,
 )
 from tauraft.fsm import Command, Query
-from tauraft.fsm.options import MessageOptions
-from tauraft.fsm.payloads import decode_answer
+from tauraft.fsm.codecs.payloads import decode_answer
+from tauraft.fsm.declarations.options import MessageOptions
 from tauraft.handle import AsyncSignal, Reminder
 from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
 

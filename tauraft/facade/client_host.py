@@ -10,13 +10,11 @@ from random import Random
 
 import trio
 
-from tauraft import system
-from tauraft.addresses import is_loopback
-from tauraft.client.connector import Dialer, StreamDialer
-from tauraft.client.detour import DetourConfig
-from tauraft.client.detour.network import open_detour_transport
 from tauraft.client.evidence import Greetings
-from tauraft.client.remote import AddressHost, Find
+from tauraft.client.links.connector import Dialer, StreamDialer
+from tauraft.client.links.detour import DetourConfig
+from tauraft.client.links.detour.network import open_detour_transport
+from tauraft.client.links.remote import AddressHost, Find
 from tauraft.config import ClientOptions, ClusterOptions
 from tauraft.engine.engine import Engine
 from tauraft.facade.caller_core import Host
@@ -27,6 +25,8 @@ from tauraft.storage.presence import Presence
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import connect_local
 from tauraft.transport.transport import MessageStream, Transport
+from tauraft.util import system
+from tauraft.util.addresses import is_loopback
 
 
 class SocketHost:
@@ -88,7 +88,7 @@ async def open_host(options: ClientOptions, engine: Engine) -> AsyncIterator[Hos
             nursery.cancel_scope.cancel()
         return
     # Imported here, so that a client of this machine's node does not load libp2p.
-    from tauraft.client.key_file import follow_key_file
+    from tauraft.client.links.key_file import follow_key_file
 
     random = Random(os.urandom(16))
     open_transport = _open_own_transport if options.host is None else _open_mesh_transport
@@ -118,8 +118,8 @@ async def _open_own_transport(options: ClientOptions, random: Random) -> AsyncIt
 
 @asynccontextmanager
 async def _open_mesh_transport(options: ClientOptions, random: Random) -> AsyncIterator[tuple[Transport, Find | None]]:
-    from tauraft.mesh.options import identity_of, listen_addresses
-    from tauraft.mesh.transport import MeshTransport
+    from tauraft.server.mesh.options import identity_of, listen_addresses
+    from tauraft.server.mesh.transport import MeshTransport
 
     keys = _keys(options, [*options.addresses, *listen_addresses(options.host)])
     identity = identity_of(options.host) or os.urandom(32)

@@ -21,11 +21,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
 
 from tauraft import config, errors
-from tauraft.doctor.findings import examination
-from tauraft.engine import job_process
 from tauraft.engine.engine import Engine
+from tauraft.engine.processes import job_process
 from tauraft.facade.caller import AsyncCaller, AsyncHostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
+from tauraft.facade.doctor.findings import examination
 from tauraft.facade.primitives import AsyncPrimitives, AsyncSession
 from tauraft.facade.sigterm import is_sigterm_unhandled
 from tauraft.facade.status import member_of, quota_of, stop_verdict_of
@@ -68,7 +68,7 @@ def _prepare_mesh(options: config.ClusterOptions | config.NodeOptions | config.C
     The import takes about a second, which is too long to block the engine's thread.
     """
     if options.host is not None or (not isinstance(options, config.ClientOptions) and options.libp2p):
-        from tauraft.mesh.options import prepare
+        from tauraft.server.mesh.options import prepare
 
         prepare(options.host, options.host_discovery)
 

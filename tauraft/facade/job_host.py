@@ -18,9 +18,9 @@ from typing import Any
 import trio
 
 from tauraft import errors
-from tauraft.client.connector import Dialer, LinkObserver, Seen
+from tauraft.client.links.connector import Dialer, LinkObserver, Seen
 from tauraft.config import ClusterOptions
-from tauraft.engine import job_process
+from tauraft.engine.processes import job_process
 from tauraft.facade.caller_core import CallerCore, logger
 from tauraft.facade.client_host import SocketHost
 from tauraft.protocol import LeaderIs, Link, LinkUser
@@ -87,7 +87,7 @@ async def open_host(options: ClusterOptions) -> AsyncIterator[JobHost]:
         )
     directory = directory or options.data_dir or default_data_directory(options.namespace)
     if options.join_token is not None and not options.encryption_key:
-        from tauraft.node.join_tokens import key_file
+        from tauraft.node.joining.join_tokens import key_file
 
         options = replace(options, key_file=key_file(directory))  # A detour needs the key that the node has fetched.
     async with trio.open_nursery() as nursery:

@@ -20,8 +20,8 @@ from typing import Any, Final, Literal, Never, Self, TypeVar, overload
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
-from tauraft.engine import job_process
 from tauraft.engine.bridge import Work, run_callback_in_thread
+from tauraft.engine.processes import job_process
 from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.caller_core import check_consistency
@@ -30,7 +30,7 @@ from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
-from tauraft.fsm.misuse import misplaced_arguments
+from tauraft.fsm.declarations.misuse import misplaced_arguments
 from tauraft.handle import (
     AsyncBackgroundWork,
     AsyncSignal,
@@ -48,10 +48,10 @@ from tauraft.handle import (
     despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
-from tauraft.names import is_bundled
+from tauraft.protocol.sql_values import to_wire, unpack_rows
 from tauraft.protocol.system import Barrier
-from tauraft.sql.values import to_wire, unpack_rows
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
+from tauraft.util.names import is_bundled
 
 R = TypeVar("R")
 F = TypeVar("F", bound="Callable[[tauraft.AsyncTick], Any]")

@@ -24,10 +24,10 @@ from tauraft import errors
 from tauraft.client.waiters import Step
 from tauraft.engine.bridge import Reply, run_callback_in_thread
 from tauraft.engine.engine import Engine
-from tauraft.fsm.caller_types import types_of
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.codecs.caller_types import types_of
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.handle.protocols import HoldReminder, Reminder
-from tauraft.logs import get_logger
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore

@@ -27,7 +27,7 @@ from tauraft.engine import bridge
 from tauraft.engine.background import AsyncTasks, asyncio_loop_here
 from tauraft.engine.block_scope import BlockScope
 from tauraft.facade.drain import DRAIN_POLL_S, Drain
-from tauraft.system import SAME_SIGTERM_S
+from tauraft.util.system import SAME_SIGTERM_S
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore

@@ -22,11 +22,11 @@ from tauraft.client.session import State
 from tauraft.client.waiters import NEVER, Submission
 from tauraft.engine.bridge import SignalState, Work, scope_here, thread_number
 from tauraft.engine.running_blocks import RunningBlock, StoppableRun, blocks_here, ending_waits, note_loss_seen
-from tauraft.facade.hold_state import HoldState, state_of
+from tauraft.facade.hold_tracking.hold_state import HoldState, state_of
 from tauraft.fsm import Command
-from tauraft.fsm.caller_types import types_of
-from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.fsm.uncollected import never_collect
+from tauraft.fsm.codecs.caller_types import types_of
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
+from tauraft.fsm.tables.uncollected import never_collect
 from tauraft.handle import Recall
 from tauraft.types import as_seconds
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from tauraft.facade.caller_core import CallerCore
-    from tauraft.facade.hold_commands import HoldChange
+    from tauraft.facade.hold_tracking.hold_commands import HoldChange
 
 
 A = TypeVar("A")

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from tauraft.client.session import Session
 from tauraft.errors import TauraftError
-from tauraft.fsm.caller_types import Types
+from tauraft.fsm.codecs.caller_types import Types
 from tauraft.fsm.methods import named_versions
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.logs import get_logger
 from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
+from tauraft.util.logs import get_logger
 
 SWITCH_WAIT_S: Final = 3.0  # This is enough for a small plugin, and leaves time within a supervisor's own timeout.
 SWITCH_POLL_S: Final = 0.02

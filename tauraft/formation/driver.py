@@ -21,7 +21,6 @@ from typing import Final, Protocol
 
 import trio
 
-from tauraft.addresses import plain
 from tauraft.discovery.discovery import Discoverer, Found
 from tauraft.errors import TauraftError, WrongKey
 from tauraft.formation import decide as steps, messages
@@ -29,11 +28,9 @@ from tauraft.formation.genesis import Acceptor, AcceptorRecord, Ballot, Dissolve
 from tauraft.formation.messages import KnownPeer, PeerReport, State
 from tauraft.formation.places import SPEAK_AFTER_S, Place, Places
 from tauraft.formation.reasons import DNS_ADVICE, name_of
-from tauraft.fsm.codec import CodecError
-from tauraft.host_faults import is_transient
+from tauraft.fsm.codecs.codec import CodecError
 from tauraft.keys import Rank
 from tauraft.limits import MAX_MET, MET_BYTES
-from tauraft.logs import get_logger
 from tauraft.records import dataclass
 from tauraft.transport.transport import (
     AnotherRelease,
@@ -43,6 +40,9 @@ from tauraft.transport.transport import (
     Transport,
     TransportError,
 )
+from tauraft.util.addresses import plain
+from tauraft.util.host_faults import is_transient
+from tauraft.util.logs import get_logger
 
 log = get_logger("tauraft.formation")
 

@@ -23,10 +23,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tauraft.addresses import Contacts
 from tauraft.core import Member
-from tauraft.fsm.codec import CodecError, compile_codec
+from tauraft.fsm.codecs.codec import CodecError, compile_codec
 from tauraft.records import dataclass
+from tauraft.util.addresses import Contacts
 
 FORMAT = 1
 CLUSTER_ID_BYTES = 16

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 import msgpack
 
 from tauraft.formation.genesis import AcceptedGenesis, Ballot, Dissolved, Genesis
-from tauraft.fsm.codec import CodecError, ValueCodec, compile_codec, unpack_bytes
+from tauraft.fsm.codecs.codec import CodecError, ValueCodec, compile_codec, unpack_bytes
 from tauraft.limits import MAX_FORMATION_BYTES
 from tauraft.records import dataclass
 

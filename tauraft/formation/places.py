@@ -7,11 +7,11 @@ from typing import Final
 
 import trio
 
-from tauraft.addresses import is_name, plain
 from tauraft.formation.decide import SilentAddress
-from tauraft.logs import get_logger
 from tauraft.records import dataclass
 from tauraft.transport.transport import PeerUnreachable
+from tauraft.util.addresses import is_name, plain
+from tauraft.util.logs import get_logger
 
 log = get_logger("tauraft.formation")
 

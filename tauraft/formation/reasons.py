@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from tauraft.addresses import plain
-from tauraft.names import SHORT_ID_LENGTH
+from tauraft.util.addresses import plain
+from tauraft.util.names import SHORT_ID_LENGTH
 
 if TYPE_CHECKING:
     from tauraft.formation.decide import Situation

@@ -22,7 +22,7 @@ from types import UnionType
 from typing import Annotated, Any, NewType, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm.hints import is_alias
+from tauraft.fsm.declarations.hints import is_alias
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES, MAX_VALUE_BYTES
 from tauraft.types import as_seconds

@@ -1,6 +1,6 @@
 """Lets a state machine name the records that it keeps only for convenience, so that they never block a write.
 
-``tauraft.machine.eviction`` decides when and how many of those records are deleted (docs/internals/quota.md).
+``server.state_machine.eviction`` decides when and how many of those records are deleted (docs/internals/quota.md).
 """
 
 from __future__ import annotations

@@ -13,11 +13,11 @@ from itertools import islice
 from typing import Any, Generic, TypeVar
 
 from tauraft.errors import Refused
+from tauraft.fsm.codecs.resolve import has_order, schema_of
 from tauraft.fsm.legacy import BELOW_LEVEL_5
-from tauraft.fsm.resolve import has_order, schema_of
 from tauraft.fsm.schema import MUTABLE, Schema
 from tauraft.fsm.tables import ABSENT, BEYOND, UNDER_ADVICE, Table, TableSet
-from tauraft.fsm.uncollected import never_collect
+from tauraft.fsm.tables.uncollected import never_collect
 from tauraft.records import dataclass
 
 T = TypeVar("T")

@@ -15,11 +15,11 @@ from types import FunctionType, UnionType, new_class
 from typing import Any, Final, Generic, Literal, TypeVar, Union, get_args, get_origin, overload
 
 import tauraft.fsm as kit  # That module imports this one, so its names exist only once a function here is called.
-from tauraft.fsm.checking.compatibility import describe_message
 from tauraft.fsm.checks import Checked
-from tauraft.fsm.codec import message_schema
-from tauraft.fsm.hints import method_hint, signature_of
-from tauraft.fsm.registrations import registrations_in
+from tauraft.fsm.codecs.codec import message_schema
+from tauraft.fsm.codecs.registrations import registrations_in
+from tauraft.fsm.declarations.compatibility import describe_message
+from tauraft.fsm.declarations.hints import method_hint, signature_of
 
 OnClass = TypeVar("OnClass", covariant=True)
 OnInstance = TypeVar("OnInstance", covariant=True)

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from tauraft.fsm.hints import own_annotations
-from tauraft.fsm.options import MessageOptions
+from tauraft.fsm.declarations.hints import own_annotations
+from tauraft.fsm.declarations.options import MessageOptions
 
 if TYPE_CHECKING:
     from tauraft.fsm import Message, Query

@@ -16,7 +16,7 @@ def worded(template: str, /, **values: object) -> str:
     """Format an error message, in the wording of tauraft 0.3.0 if the cluster may still have members that run 0.3.0.
 
     All members must store the same text. The current wording is therefore used only from cluster level 3 on. The level
-    rises once all members have been upgraded (see ``machine.levels``).
+    rises once all members have been upgraded (see ``server.state_machine.levels``).
     """
     if BELOW_LEVEL_3.get():
         from tauraft.fsm.earlier_wording import EARLIER

@@ -36,8 +36,8 @@ from tauraft.engine.running_blocks import despite_lost_holds
 from tauraft.engine.supervisor import Supervisor
 from tauraft.fsm import TableName
 from tauraft.fsm.checks import check_name
-from tauraft.fsm.payloads import decode_part, encode_part
-from tauraft.fsm.uncollected import never_collect
+from tauraft.fsm.codecs.payloads import decode_part, encode_part
+from tauraft.fsm.tables.uncollected import never_collect
 from tauraft.handle.arguments import MAX_TIMEOUT_S, as_bytes, check_patience, check_timeout, check_ttl
 from tauraft.handle.blocks import (
     AsyncHere,
@@ -68,7 +68,7 @@ from tauraft.handle.signals import AsyncSignal, Signal
 from tauraft.handle.tenure import Tenure
 from tauraft.handle.watches import AsyncWatch, Watch
 from tauraft.types import as_seconds
-from tauraft.user_input import clean as clean_text, seconds as parse_seconds
+from tauraft.util.user_input import clean as clean_text, seconds as parse_seconds
 
 __all__ = [
     "AsyncBackgroundWork", "AsyncCalls", "AsyncHere", "AsyncHolder", "AsyncLossGuard", "AsyncOpen", "AsyncOpening",

@@ -14,10 +14,10 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tauraft.extras import how_to_install
 from tauraft.http.issuing import create_token
 from tauraft.http.json_forms import Int32
 from tauraft.http.routes import Call, Event, Route, expose, route
+from tauraft.util.extras import how_to_install
 
 if TYPE_CHECKING:
     from tauraft.http.server import Server, Source

@@ -20,8 +20,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from tauraft.errors import Overloaded
-from tauraft.http import failures
-from tauraft.http.endpoints import encode
+from tauraft.http.api import failures
+from tauraft.http.api.endpoints import encode
 from tauraft.http.unsent import SLICE_BYTES, Backlog, PacedResponse
 
 # Processes are often limited to 1,024 open files, and a node cannot write without opening files of its own.

@@ -15,8 +15,8 @@ from tauraft.facade.api_tokens.terms import Bearer
 from tauraft.fsm.checks import check_name, check_rate
 from tauraft.http.tokens import RANKS, make_token
 from tauraft.keys import parse_keys
-from tauraft.names import check_namespace
 from tauraft.types import as_seconds
+from tauraft.util.names import check_namespace
 
 MAX_HOURS: Final = 1e6
 # A token without an expiry gets a random one after the year 30,000. It then differs from all earlier tokens of its name,

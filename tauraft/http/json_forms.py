@@ -32,10 +32,9 @@ from typing import Annotated, Any, Final, TypeAlias, get_args, get_type_hints
 
 from tauraft.errors import InvalidArgument, TauraftError
 from tauraft.fsm import FrozenMap, schema as schemas
+from tauraft.fsm.codecs.unions import member_finder, stored_value
 from tauraft.fsm.packing import INT_MAX, INT_MIN
 from tauraft.fsm.schema import NONE, Schema
-from tauraft.fsm.union_codec import member_finder
-from tauraft.fsm.unions import stored_value
 
 Json: TypeAlias = Any
 Int32: TypeAlias = Annotated[int, "int32"]  # the type of a field that is small enough to be a JSON number

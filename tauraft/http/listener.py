@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
-from tauraft.host_faults import ShortageLog, is_transient
+from tauraft.util.host_faults import ShortageLog, is_transient
 
 PAUSE_S: Final = 0.01  # this blocks the server's event loop, which still serves the open connections
 

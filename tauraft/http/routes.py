@@ -26,9 +26,9 @@ from typing import (
 )
 
 from tauraft.fsm import FSM, Command, Message, Query, TableName, answer_schema
-from tauraft.fsm.codec import message_schema
-from tauraft.fsm.registrations import note_module
-from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.codecs.codec import message_schema
+from tauraft.fsm.codecs.registrations import note_module
+from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.fsm.schema import NONE, Schema
 from tauraft.handle import AsyncSubmitter
 from tauraft.http.json_forms import Member, construct, is_int32, members_of

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from tauraft.addresses import is_address, is_loopback, plain, split_address
 from tauraft.errors import DataDirectoryError
-from tauraft.host_faults import ShortageLog, is_transient
-from tauraft.logs import get_logger
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
 from tauraft.storage.host_identity import boot_id
+from tauraft.util.addresses import is_address, is_loopback, plain, split_address
+from tauraft.util.host_faults import ShortageLog, is_transient
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.transport.libp2p.transport import Libp2pTransport

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgpack
 
-from tauraft.names import is_bundled
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tauraft.storage.file_system import FileSystem, read_checked, write_checked
+from tauraft.util.names import is_bundled
 
 FILE: Final = "stopped-at"
 MAX_DUE_TIMERS: Final = 10_000  # no command runs until the timers that became due have fired

@@ -11,13 +11,13 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-from tauraft.fsm.attributes import all_tables
+from tauraft.fsm.declarations.attributes import all_tables
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.logs import get_logger
-from tauraft.machine import Machine, Receipt
-from tauraft.names import SYSTEM
+from tauraft.server.state_machine import Machine, Receipt
 from tauraft.storage.file_system import File, FileSystem, read_checked, with_checksum
 from tauraft.storage.log_store import LogStore
+from tauraft.util.logs import get_logger
+from tauraft.util.names import SYSTEM
 
 FILE: Final = "plugin-digests"
 SPARE_BYTES: Final = 128  # the content is padded to the size of the file, so that a save is a single write

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 import tauraft
-from tauraft import system
-from tauraft.addresses import end_point, is_address, is_loopback
 from tauraft.config import ClusterOptions
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.host_faults import is_transient
 from tauraft.limits import SECOND_NS
-from tauraft.replica import Clock
+from tauraft.server.replica import Clock
 from tauraft.storage.file_system import RealFile
+from tauraft.util import system
+from tauraft.util.addresses import end_point, is_address, is_loopback
+from tauraft.util.host_faults import is_transient
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost

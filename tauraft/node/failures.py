@@ -6,8 +6,8 @@ import os
 import shlex
 
 from tauraft.errors import DataDirectoryError, Shutdown, TauraftError
-from tauraft.host_faults import is_transient
 from tauraft.storage.log_store import StorageFailed, StorageFull
+from tauraft.util.host_faults import is_transient
 
 
 def only(error: BaseException) -> BaseException:

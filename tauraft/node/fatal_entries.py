@@ -22,10 +22,10 @@ from dataclasses import replace
 from typing import Final
 
 from tauraft.errors import InvalidOption, Shutdown
-from tauraft.machine import Handler, Machine, handler_that_raised
-from tauraft.names import is_bundled
 from tauraft.node.failures import command_line
 from tauraft.records import dataclass
+from tauraft.server.state_machine import Handler, Machine, handler_that_raised
+from tauraft.util.names import is_bundled
 
 MARKER_FILE: Final = "replaying"
 _RECORD_BYTES: Final = 1_024  # fixed, so that each write overwrites the whole previous record

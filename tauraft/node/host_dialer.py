@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from tauraft.client.connector import LinkFailed, LinkObserver, StreamDialer
-from tauraft.client.detour import DetourConfig
-from tauraft.client.detour.network import open_detour_transport
 from tauraft.client.evidence import Greetings
+from tauraft.client.links.connector import LinkFailed, LinkObserver, StreamDialer
+from tauraft.client.links.detour import DetourConfig
+from tauraft.client.links.detour.network import open_detour_transport
 from tauraft.errors import PluginMissing, TauraftError
-from tauraft.node import join_tokens
+from tauraft.node.joining import join_tokens
 from tauraft.protocol import LeaderIs, Link, LinkUser
 from tauraft.storage.data_dir import why_holder_is_silent
 from tauraft.transport.local_socket import connect_local

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from tauraft.discovery.discovery import Discoverer
     from tauraft.engine.engine import Engine
     from tauraft.keys import Key, Rank
-    from tauraft.machine import MemoryRow, Registry
-    from tauraft.mesh.taubyte.server import Server as TaubyteServer
-    from tauraft.mesh.transport import MeshTransport
     from tauraft.node.copies import CopyCheck
     from tauraft.node.namespace import Namespace
     from tauraft.node.plugins.hook_calls import HookCalls
     from tauraft.node.plugins.plugin_code import PluginCode
-    from tauraft.replica import Clock, Coalescer
+    from tauraft.server.mesh.taubyte.server import Server as TaubyteServer
+    from tauraft.server.mesh.transport import MeshTransport
+    from tauraft.server.replica import Clock, Coalescer
+    from tauraft.server.state_machine import MemoryRow, Registry
     from tauraft.storage.data_dir import NamespacePaths
     from tauraft.storage.file_system import FileSystem
 

@@ -14,9 +14,9 @@ import trio
 
 from tauraft.config import ClusterOptions
 from tauraft.errors import Refused, TauraftError
-from tauraft.logs import get_logger
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tauraft.storage.log_store import StorageError
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost

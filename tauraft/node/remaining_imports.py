@@ -14,8 +14,8 @@ from typing import Any, Final
 import trio
 
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.late_imports import import_ahead
-from tauraft.logs import get_logger
+from tauraft.util.late_imports import import_ahead
+from tauraft.util.logs import get_logger
 
 BEGIN_AFTER_S: Final = 1.0  # the application's first calls do not share the interpreter with these imports
 RETRY_AFTER_S: Final = 10.0

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tauraft.machine import Machine, MemoryRow
-from tauraft.replica import MAX_AUTOMATIC_BYTES, capacity_bytes
-from tauraft.user_input import format_size
+from tauraft.server.replica import MAX_AUTOMATIC_BYTES, capacity_bytes
+from tauraft.server.state_machine import Machine, MemoryRow
+from tauraft.util.user_input import format_size
 
 
 def size_warnings(machine: Machine, memory_limit_bytes: int | None) -> list[str]:

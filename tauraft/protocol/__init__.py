@@ -14,7 +14,7 @@ introduced, check that the connection has at least that version (``Link.protocol
 it, and then the type and bounds of every field. Any violation raises ``MalformedFrame``, after which the link is
 closed. Sessions and services therefore need not validate messages again.
 
-Other modules define what the payloads mean (``fsm.payloads``), when a message is sent (``client.session``,
+Other modules define what the payloads mean (``fsm.codecs.payloads``), when a message is sent (``client.session``,
 ``service.command_service``), and how frames are transported (``transport``).
 """
 
@@ -28,7 +28,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import msgpack
 
-from tauraft.fsm.codec import CodecError, limit_elements, pack_bytes, unpack_bytes
+from tauraft.fsm.codecs.codec import CodecError, limit_elements, pack_bytes, unpack_bytes
 from tauraft.limits import (
     MAX_ANSWER_BYTES,
     MAX_COMMAND_BYTES,
@@ -647,7 +647,7 @@ def decode_records(data: bytes) -> list[Record]:
     return [tuple(record) for record in records]
 
 
-# The layouts of a table's keys and of its rows (``tauraft.fsm.caller_types``).
+# The layouts of a table's keys and of its rows (``tauraft.fsm.codecs.caller_types``).
 TableLayouts: TypeAlias = tuple[bytes, bytes]
 
 
@@ -683,3 +683,23 @@ def _decode(frame: bytes, table: dict[int, tuple[type[Any], tuple[_Check, ...]]]
         else:
             _unsigned(part)  # raises
     return kind(*fields)
+
+
+# The *probe* is a request that checks whether a replica can reach its leader and is up to date.
+#
+# The request tries to resume a session that cannot exist, and claims to have seen a log index far in the future. The
+# replica concludes that it may be behind, and takes these steps:
+#
+# - It asks the leader for the commit index, as for a linearizable read.
+# - It waits until it has applied the log up to that commit index.
+# - It answers that the session does not exist.
+#
+# The answer "no such session" therefore proves that the replica is healthy.
+#
+# The request uses only existing messages, so it works with every tauraft version. It writes no log entry, and needs no
+# plugin or permission.
+
+_UNREACHABLE: Final = (1 << 63) - 1
+
+PROBE: Final = Attach(session=_UNREACHABLE, secret=b"", seen_index=_UNREACHABLE)
+PROBE_ANSWER: Final = Gone(PROBE.session)

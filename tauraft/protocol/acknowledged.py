@@ -16,7 +16,7 @@ from typing import Final
 
 import msgpack
 
-from tauraft.names import SYSTEM
+from tauraft.util.names import SYSTEM
 
 # The payload of a command that only carries acknowledgements: an empty ``system.Transaction``. Every tauraft version
 # can apply it at every cluster level, and it changes no row and takes no revision.

@@ -13,8 +13,8 @@ from typing import ClassVar, Final
 
 from tauraft.fsm import Command, Query
 from tauraft.keys import Rank
-from tauraft.names import SYSTEM
 from tauraft.records import dataclass
+from tauraft.util.names import SYSTEM
 
 # The codes of two refusals that the gateway turns into ``SessionLost`` and ``WaitTimeout``. Those errors would be
 # ambiguous as answers, because the gateway's own session raises them too.

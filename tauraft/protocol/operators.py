@@ -1,6 +1,6 @@
 """The messages with which an operator lists the cluster's sessions, and ends one of them (SAFETY 71).
 
-An operator sends them in a session, directly or through a gateway. ``machine.sessions.session_runner`` applies them.
+An operator sends them in a session, directly or through a gateway. ``server.state_machine.sessions.session_runner`` applies them.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from tauraft.fsm import Command, Query
-from tauraft.names import SYSTEM
 from tauraft.records import dataclass
+from tauraft.util.names import SYSTEM
 
 MAX_LISTED: Final = 1_000
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tauraft.service.command_service import CommandService
+from tauraft.server.service.command_service import CommandService
 from tauraft.transport.transport import MessageStream
 
 SOCKET: Final = "/socket"  # appended to a namespace to form the socket's namespace

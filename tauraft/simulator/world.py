@@ -26,24 +26,22 @@ from typing import Any
 
 import trio
 
-from tauraft.administration.administration import Administration
-from tauraft.administration.surroundings import Recoverer, Surroundings
-from tauraft.client.connector import Connector, Dialer, LinkFailed, LocalDialer, StreamDialer
-from tauraft.client.detour import DetourConfig
+from tauraft.client.links.connector import Connector, Dialer, LinkFailed, LocalDialer, StreamDialer
+from tauraft.client.links.detour import DetourConfig
 from tauraft.client.session import Session
 from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
-from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.logs import get_logger
-from tauraft.machine import Machine, MemoryRow, Registry, levels, registry_of
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
+from tauraft.fsm.plugin_finder import Plugins, find_plugins
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.folder import BackupFolder
 from tauraft.node.backups.storage import BackupStorage
 from tauraft.node.backups.writer import BackupWriter
-from tauraft.plugin_finder import Plugins, find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
-from tauraft.replica import (
+from tauraft.server.administration.administration import Administration
+from tauraft.server.administration.node_services import Recoverer, Surroundings
+from tauraft.server.replica import (
     Authority,
     Coalescer,
     Replica,
@@ -52,7 +50,8 @@ from tauraft.replica import (
     Timing,
     Whereabouts,
 )
-from tauraft.service.command_service import CommandService
+from tauraft.server.service.command_service import CommandService
+from tauraft.server.state_machine import Machine, MemoryRow, Registry, levels, registry_of
 from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import AlarmClock, SimulatedClock, WorldTime
 from tauraft.simulator.engine import SimulatedEngine
@@ -63,6 +62,7 @@ from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.memory import Alarm, MemoryNetwork
 from tauraft.transport.transport import MessageStream, PeerUnreachable, Transport
+from tauraft.util.logs import get_logger
 
 NAMESPACE = "/raft/simulated"
 TIMING = Timing(heartbeat_s=0.1, election_s=1.0)

@@ -38,17 +38,17 @@ from dataclasses import replace
 
 import msgpack
 
-from tauraft import forks
 from tauraft.errors import DataDirectoryError
-from tauraft.host_faults import is_transient
 from tauraft.keys import hide_secrets
 from tauraft.records import dataclass
 from tauraft.storage import first_release, host_identity
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically, write_checked
 from tauraft.storage.processes import is_out_of_descriptors, is_stopped, locks
 from tauraft.storage.volume import take_back
-from tauraft.system import fcntl
-from tauraft.user_input import clean
+from tauraft.util import forks
+from tauraft.util.host_faults import is_transient
+from tauraft.util.system import fcntl
+from tauraft.util.user_input import clean
 
 FORMAT = 1
 

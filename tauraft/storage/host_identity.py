@@ -22,9 +22,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from tauraft.logs import get_logger
-from tauraft.mounts import parse_mounts
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
+from tauraft.util.logs import get_logger
+from tauraft.util.mounts import parse_mounts
 
 _FILE: Final = "machine"
 _MARKS: Final = ("/.dockerenv", "/run/.containerenv")  # created by Docker, and by Podman and CRI-O

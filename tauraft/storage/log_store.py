@@ -21,8 +21,8 @@ from typing import Protocol
 
 from tauraft.core import Entry, HardState, Index, SnapshotMeta, Term
 from tauraft.errors import DataDirectoryError
-from tauraft.host_faults import is_transient
 from tauraft.records import dataclass
+from tauraft.util.host_faults import is_transient
 
 
 class StorageError(Exception):

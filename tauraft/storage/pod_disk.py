@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from tauraft.mounts import parse_mounts
+from tauraft.util.mounts import parse_mounts
 
 _WITHOUT_DISK: Final = ("overlay", "fuse-overlayfs", "tmpfs", "ramfs")
 

@@ -28,10 +28,10 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from tauraft import forks
 from tauraft.storage.data_dir import holder_of
 from tauraft.storage.share_files import ShareFiles
-from tauraft.system import fcntl
+from tauraft.util import forks
+from tauraft.util.system import fcntl
 
 _FILE: Final = "format"  # created durably with the directory, and never changed
 _FIRST: Final = 1 << 32

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tauraft.system import fcntl
+from tauraft.util.system import fcntl
 
 PS_TIMEOUT_S: Final = 0.5
 LAST_DESCRIPTORS: Final = 8

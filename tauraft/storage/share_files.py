@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 
 from tauraft.storage.file_system import open_private
-from tauraft.system import fcntl
+from tauraft.util.system import fcntl
 
 
 class ShareFiles:

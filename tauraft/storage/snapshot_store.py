@@ -33,13 +33,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 from tauraft.core import Index, SnapshotMeta
-from tauraft.host_faults import is_transient
 from tauraft.limits import MAX_MANIFEST_BYTES
-from tauraft.logs import get_logger
 from tauraft.records import dataclass
 from tauraft.storage.file_system import File, FileSystem, RealFileSystem, read_whole, remove_tree
 from tauraft.storage.log_store import StorageError, final_failures
 from tauraft.storage.state_codec import membership_from_plain, membership_to_plain, pack, unpack
+from tauraft.util.host_faults import is_transient
+from tauraft.util.logs import get_logger
 
 FORMAT = 1
 MAX_FILES = 10_000

@@ -15,11 +15,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from tauraft import system
 from tauraft.errors import DataDirectoryError
-from tauraft.host_faults import is_transient
 from tauraft.storage.data_dir import check_private, make_state_directory
 from tauraft.storage.file_system import RealFileSystem, write_atomically
+from tauraft.util import system
+from tauraft.util.host_faults import is_transient
 
 KEY_BYTES: Final = 32
 

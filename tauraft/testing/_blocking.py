@@ -1,4 +1,4 @@
-# Generated from tauraft.testing.memory_cluster by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft.testing.memory_cluster by `python -m tauraft.util.twin`; change that file, not this one.
 """A single-member cluster in memory whose time the test controls, for testing applications that use tauraft."""
 
 from __future__ import annotations

@@ -18,12 +18,12 @@ from typing import Any, Final
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import FSM, Message, Query, Ticket
-from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
-from tauraft.fsm.migrations import DeclaredMigration
-from tauraft.fsm.payloads import encode_answer
-from tauraft.machine import NotYet, describe_rows, migrations_from
-from tauraft.machine.handlers.refused_timers import RefusedTimer
+from tauraft.fsm.codecs.payloads import encode_answer
+from tauraft.fsm.declarations.attributes import DECLARED_MIGRATIONS, declared_migrations
+from tauraft.fsm.declarations.migrations import DeclaredMigration
 from tauraft.records import loads_old_pickles
+from tauraft.server.state_machine import NotYet, describe_rows, migrations_from
+from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
 from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120

@@ -14,10 +14,13 @@ from typing import Any, Final, TypeAlias
 from tauraft import errors
 from tauraft.core import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Query, Table
-from tauraft.fsm.codec import names_of
-from tauraft.fsm.payloads import decode_answer, encode_answer, encode_direct_answer
+from tauraft.fsm.codecs.codec import names_of
+from tauraft.fsm.codecs.payloads import decode_answer, encode_answer, encode_direct_answer
 from tauraft.limits import SECOND_NS
-from tauraft.machine import (
+from tauraft.protocol import AnswerKind
+from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
+from tauraft.records import dataclass
+from tauraft.server.state_machine import (
     BETWEEN_PORTIONS_NS,
     ChangeLog,
     Item,
@@ -28,10 +31,7 @@ from tauraft.machine import (
     encode_batch,
     levels,
 )
-from tauraft.names import SYSTEM
-from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
-from tauraft.records import dataclass
+from tauraft.util.names import SYSTEM
 
 WALL_START_NS: Final = 1_700_000_000 * SECOND_NS
 YEAR_NS: Final = 365 * 86_400 * SECOND_NS

@@ -15,11 +15,11 @@ from functools import partial
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Ticket
-from tauraft.fsm.attributes import declared_migrations, own_indexes, warn_of_state
+from tauraft.fsm.declarations.attributes import declared_migrations, own_indexes, warn_of_state
+from tauraft.fsm.declarations.unsent import check_truth_test
 from tauraft.fsm.methods import functions_of
-from tauraft.fsm.unsent import check_truth_test
-from tauraft.machine import Registry, TimerUnits
 from tauraft.protocol import AnswerKind
+from tauraft.server.state_machine import Registry, TimerUnits
 from tauraft.testing.fsm_player import Effects, Install, Player, Replica, Step, Upgrade
 from tauraft.testing.fsm_values import facts_in
 
@@ -249,13 +249,13 @@ def _is_exempt(caller: types.FrameType) -> bool:
 
     There are three such cases:
 
-    - The apply engine (``tauraft.machine``) reads a clock to time the handler.
+    - The apply engine (``tauraft.server.state_machine``) reads a clock to time the handler.
     - An import inside the handler reads files, possibly through hooks such as pytest's. This is harmless, because every
       replica gets the same module.
     - tauraft looks for a likely mistake of the handler, or logs a warning about one. A changed attribute is reported
       separately as a ``state`` violation.
     """
-    if caller.f_globals.get("__name__", "").startswith("tauraft.machine."):
+    if caller.f_globals.get("__name__", "").startswith("tauraft.server.state_machine."):
         return True
     frame: types.FrameType | None = caller
     while frame is not None and frame.f_code is not Referee.play.__code__:

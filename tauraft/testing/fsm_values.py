@@ -22,10 +22,10 @@ from random import Random
 from typing import Any, Final, NewType, TypeAlias
 from uuid import UUID
 
+from tauraft.fsm.codecs.registrations import registered
+from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.fsm.frozen import OrderedFrozenSet
 from tauraft.fsm.methods import functions_of
-from tauraft.fsm.registrations import registered
-from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import (
     Custom,
     Enumeration,

@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgpack
 
 from tauraft.fsm import FSM
-from tauraft.machine import Registry
+from tauraft.server.state_machine import Registry
 from tauraft.testing.fsm_player import Input, fingerprint
 
 TIME_ZONES: Final = {"1": "UTC0", "2": "EST5", "3": "IST-5:30"}  # hash seed -> time zone; one process runs for each

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from tauraft.client.connector import Connector
+from tauraft.client.links.connector import Connector
 from tauraft.client.session import Session, State
-from tauraft.facade.hold_renewals import HoldRenewals
+from tauraft.facade.hold_tracking.hold_renewals import HoldRenewals
 from tauraft.limits import SECOND_NS
-from tauraft.names import SYSTEM
 from tauraft.node.joining.cluster_detector import ClusterDetector
 from tauraft.node.namespace import Namespace
-from tauraft.replica import LogEnd, Replica
-from tauraft.service.command_service import CommandService
+from tauraft.server.replica import LogEnd, Replica
+from tauraft.server.service.command_service import CommandService
+from tauraft.util.names import SYSTEM
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore

@@ -10,9 +10,9 @@ from typing import Final
 
 import trio
 
-from tauraft.administration import report
-from tauraft.machine import TrialState, judge
-from tauraft.replica import Replica
+from tauraft.server.administration import report
+from tauraft.server.replica import Replica
+from tauraft.server.state_machine import TrialState, judge
 from tauraft.simulator.world import SimulatedNode, World
 
 TIMEOUT_S: Final = 60.0

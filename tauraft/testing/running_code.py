@@ -25,7 +25,7 @@ import trio
 
 from tauraft.engine.background import asyncio_loop_here, observe_starts
 from tauraft.engine.bridge import Waiter, scope_here
-from tauraft.logs import get_logger
+from tauraft.util.logs import get_logger
 
 logger: Final = get_logger("tauraft.testing")
 

@@ -20,7 +20,7 @@ import trio
 import trio.testing
 
 from tauraft import errors
-from tauraft.client.connector import Dialer, StreamDialer
+from tauraft.client.links.connector import Dialer, StreamDialer
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.cluster import Client
 from tauraft.protocol import LeaderIs

@@ -16,7 +16,6 @@ from typing import Final, Protocol, TypeAlias
 import anyio
 import trio
 
-from tauraft.addresses import split_address
 from tauraft.keys import Rank
 from tauraft.limits import MAX_BULK_FRAME_BYTES, MAX_FRAME_BYTES, MAX_QUEUED_BYTES
 from tauraft.transport.transport import (
@@ -27,6 +26,7 @@ from tauraft.transport.transport import (
     StreamClosed,
     Transport,
 )
+from tauraft.util.addresses import split_address
 
 NAMESPACE: Final = "/raft/suite"
 LIMIT_S: Final = 20.0

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 
-from tauraft.machine import Machine
+from tauraft.server.state_machine import Machine
 from tauraft.testing import _WARNING_PREFIX
 
 

@@ -26,11 +26,9 @@ from typing import Final, NamedTuple, Self
 
 import trio
 
-from tauraft.addresses import split_address
 from tauraft.errors import WrongKey
 from tauraft.keys import Rank
 from tauraft.limits import MAX_QUEUED_BULK_BYTES, MAX_QUEUED_BYTES
-from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS
 from tauraft.records import dataclass
 from tauraft.transport.transport import (
@@ -48,6 +46,8 @@ from tauraft.transport.transport import (
     StreamOverloaded,
     check_frame,
 )
+from tauraft.util.addresses import split_address
+from tauraft.util.logs import get_logger
 
 log = get_logger("tauraft.transport.memory")
 

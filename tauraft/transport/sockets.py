@@ -25,14 +25,14 @@ from typing import Final
 
 import trio
 
-from tauraft import system
-from tauraft.engine.lane import lane_here
-from tauraft.forks import keep_from_children
-from tauraft.host_faults import ShortageLog, is_transient
+from tauraft.engine.fast_path import lane_here
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
-from tauraft.logs import get_logger
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import LimitReached, PeerUnreachable
+from tauraft.util import system
+from tauraft.util.forks import keep_from_children
+from tauraft.util.host_faults import ShortageLog, is_transient
+from tauraft.util.logs import get_logger
 
 log = get_logger("tauraft.transport")
 

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from tauraft.cli import Target, cluster as commands
+from tauraft.cli import Target
+from tauraft.cli.commands import cluster as commands
 from tauraft.cli.main import main
 from tauraft.testing import MemoryCluster, SimulatedCluster
 

@@ -17,7 +17,7 @@ def resident_mib():
     return int(Path("/proc/self/statm").read_text().split()[1]) // 256
 
 if sys.argv[1] == "as a node":
-    from tauraft.cli.up import give_back_freed_memory
+    from tauraft.cli.commands.up import give_back_freed_memory
     give_back_freed_memory()
 bytes(30 << 20)
 before, kept = resident_mib(), []

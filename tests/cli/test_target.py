@@ -9,7 +9,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tauraft import Cluster, NoLeader
-from tauraft.cli import cluster as commands, target
+from tauraft.cli import target
+from tauraft.cli.commands import cluster as commands
 from tauraft.cli.main import root
 from tauraft.storage.data_dir import DataDirectory
 

@@ -12,7 +12,7 @@ import click
 import pytest
 
 from tauraft.cli import Target, format_table, print_error, print_notice, watch_table
-from tauraft.cli.cluster import sql
+from tauraft.cli.commands.cluster import sql
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.kv.cli import kv
 from tauraft_plugins.queues.cli import queue

@@ -24,7 +24,7 @@ from tests.facade.concurrency import InThread
 from tests.facade.facades import blocking, end_session
 from tests.facade.inspection import waiters
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

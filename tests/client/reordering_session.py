@@ -8,13 +8,13 @@ from typing import Any
 import trio
 
 from tauraft.client.session import State
-from tauraft.machine.batch import Item
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
-from tauraft.service.command_service import CommandService
+from tauraft.server.service.command_service import CommandService
+from tauraft.server.state_machine.batch import Item
 from tests.client.seats import Book, Outcomes, Seats
-from tests.service.connected_session import Result, World
-from tests.service.machine_replica import MachineReplica
-from tests.service.memory_replica import clock
+from tests.server.service.connected_session import Result, World
+from tests.server.service.machine_replica import MachineReplica
+from tests.server.service.memory_replica import clock
 
 
 class UnfairReplica(MachineReplica):

@@ -15,16 +15,16 @@ import trio
 from tauraft import errors
 from tauraft.client.acknowledging import FEW_OUTSTANDING
 from tauraft.client.waiters import NEVER
-from tauraft.fsm.payloads import encode_answer, encode_message
+from tauraft.fsm.codecs.payloads import encode_answer, encode_message
 from tauraft.limits import MAX_OUTSTANDING
 from tauraft.protocol import system
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.replica.service_interface import Suspension
+from tauraft.server.replica.service_interface import Suspension
 from tauraft.testing import SimulatedCluster
 from tests.async_tests import async_fixture, run_on_virtual_clock
 from tests.client.reordering_session import Shop
 from tests.client.seats import GAVE_UP, SESSION_ENDED, Book, BookNow, Note, Outcomes, Seats, WaitForEver
-from tests.service.connected_session import Result
+from tests.server.service.connected_session import Result
 
 WAITS = pytest.mark.parametrize("waits", [0, 1, FEW_OUTSTANDING + 1])
 

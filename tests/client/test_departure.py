@@ -9,8 +9,8 @@ import trio
 
 from tauraft.client.departure import LEAVE_TIMEOUT_S, depart
 from tauraft.protocol import Hello
-from tests.service.connected_session import World
-from tests.service.memory_replica import clock
+from tests.server.service.connected_session import World
+from tests.server.service.memory_replica import clock
 
 
 @pytest.mark.virtual_clock

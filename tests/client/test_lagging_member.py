@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.client.connector import Connector, LinkFailed
+from tauraft.client.links.connector import Connector, LinkFailed
 from tauraft.client.session import Session, State
 from tauraft.protocol import Alive, Attach, Attached, Hello, KeepAlive, LeaderIs, MemberAddress, Open, Opened, Welcome
 

@@ -16,13 +16,13 @@ from tauraft import errors
 from tauraft.client.order import Order
 from tauraft.client.requests import Requests
 from tauraft.client.waiters import NEVER, Request, Submission
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol import Ask
-from tauraft.service.pending_commands import RETRY_NS
+from tauraft.server.service.pending_commands import RETRY_NS
 from tests.client.reordering_session import Shop
 from tests.client.seats import GAVE_UP, Book, Outcomes, WaitForEver
-from tests.service.connected_session import Result
-from tests.service.memory_replica import S
+from tests.server.service.connected_session import Result
+from tests.server.service.memory_replica import S
 
 
 @asynccontextmanager

@@ -13,13 +13,13 @@ import trio
 from tauraft import errors
 from tauraft.facade.delegate import Delegate
 from tauraft.fsm import FSM, Command, Context, Query, Table, TableName, Ticket, answers, applies, withdraws
-from tauraft.fsm.caller_types import difference, layout_of
+from tauraft.fsm.codecs.caller_types import difference, layout_of
+from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.fsm.packing import pack_bytes
-from tauraft.fsm.resolve import schema_of
 from tauraft.handle import Frame, State
 from tauraft.keys import Rank
 from tauraft.protocol.calls import COMPARE_TYPES
-from tauraft.service import command_service, watch_service
+from tauraft.server.service import command_service, watch_service
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.testing.rolling_upgrade import restart_with
 

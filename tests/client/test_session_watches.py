@@ -9,11 +9,10 @@ import pytest
 
 from tauraft import errors
 from tauraft.client.leader_contact import CUT_OFF_AFTER_NS, PROBE_EVERY_NS
-from tauraft.fsm.caller_types import layout_of
-from tauraft.fsm.codec import compile_codec
+from tauraft.fsm.codecs.caller_types import layout_of
+from tauraft.fsm.codecs.codec import compile_codec
 from tauraft.fsm.packing import pack_bytes
-from tauraft.protocol import Events, Response, Watch, Watching, WatchStart, encode_records
-from tauraft.protocol.probe import PROBE, PROBE_ANSWER
+from tauraft.protocol import PROBE, PROBE_ANSWER, Events, Response, Watch, Watching, WatchStart, encode_records
 from tests.client.manual_session import TTL_NS, ManualSession
 from tests.watch.board import BOARD, Note
 from tests.watch.roamer import Watched

@@ -13,16 +13,16 @@ import trio
 import trio.testing
 
 from tauraft import errors
-from tauraft.client.connector import Connector
-from tauraft.client.remote import AddressHost
+from tauraft.client.links.connector import Connector
+from tauraft.client.links.remote import AddressHost
 from tauraft.client.session import Session, State
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol import Hello, encode
-from tauraft.replica.service_interface import LeaderInfo, Suspension
-from tauraft.service.command_service import CommandService
+from tauraft.server.replica.service_interface import LeaderInfo, Suspension
+from tauraft.server.service.command_service import CommandService
 from tauraft.transport.memory import MemoryNetwork
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed
-from tests.service.memory_replica import Add, Count, MemoryReplica, S, Take, clock
+from tests.server.service.memory_replica import Add, Count, MemoryReplica, S, Take, clock
 
 NAMESPACE = "/raft/test"
 

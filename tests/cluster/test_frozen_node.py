@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.client.key_file import LOOK_S
+from tauraft.client.links.key_file import LOOK_S
 from tauraft.keys import Key, Rank
 from tests.cluster.harness import Processes, Worker
 

@@ -13,7 +13,7 @@ import signal, sys, threading
 from dataclasses import dataclass
 import tauraft
 from tauraft.fsm import FSM, Command, applies
-from tauraft.node import watchdog
+from tauraft.node.plugins import watchdog
 watchdog.CHECK_EVERY_S = 0.05
 signal.signal(signal.SIGINT, signal.default_int_handler)
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ from click.testing import CliRunner
 
 import tauraft
 from tauraft.cli.main import root
-from tauraft.client.detour import network
+from tauraft.client.links.detour import network
 from tauraft.config import cluster_options
 from tauraft.facade import job_host
 from tauraft.keys import Invitation, Key, Rank
-from tauraft.node import join_tokens
+from tauraft.node.joining import join_tokens
 from tests.cluster.nodes import Nodes
 from tests.polling import wait_until
 

@@ -19,7 +19,7 @@ def memory(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list whose only item is the memory limit that the nodes of this process see."""
     limit = [400 * MIB]
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(processes.state))
-    monkeypatch.setattr("tauraft.engine.memory_limit.host_memory_bytes", lambda: limit)
+    monkeypatch.setattr("tauraft.engine.memory.host_memory_bytes", lambda: limit)
     return limit
 
 

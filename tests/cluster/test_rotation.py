@@ -23,7 +23,7 @@ OLD, NEW = Key(Rank.MEMBER, bytes(range(32))), Key(Rank.MEMBER, bytes(reversed(r
 
 @pytest.fixture(autouse=True)
 def look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.client.key_file.LOOK_S", 0.3)
+    monkeypatch.setattr("tauraft.client.links.key_file.LOOK_S", 0.3)
 
 
 def write(file: Path, *keys: Key) -> None:

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 import tauraft
-from tauraft.cli.debug import Disguise, _collected
+from tauraft.cli.commands.debug import Disguise, _collected
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow

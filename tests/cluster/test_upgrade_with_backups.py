@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tauraft.machine.levels import NEWEST
+from tauraft.server.state_machine.levels import NEWEST
 from tests.cluster.harness import Processes, Worker
 from tests.cluster.release_trees import of_tree, tree_of
 from tests.polling import wait_until

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from tauraft.discovery.discovery import OwnNode
-from tauraft.discovery.ways import Ways, check_way, leads_elsewhere
+from tauraft.discovery.registry import Ways, check_way, leads_elsewhere
 from tauraft.errors import DataDirectoryError
 
 

@@ -50,7 +50,7 @@ def defined(path: Path) -> frozenset[str]:
 def test_the_listed_folders_match_the_layers_of_the_import_contract() -> None:
     contracts = ConfigParser()
     contracts.read(ROOT / ".importlinter", encoding="utf-8")
-    (layers,) = [contract["layers"].splitlines() for contract in contracts.values() if "layers" in contract]
+    layers = contracts["importlinter:contract:layers"]["layers"].splitlines()
     place = {name: number for number, layer in enumerate(layers) for name in re.findall(r"\w+", layer)}
     _, folders, _ = section(ARCHITECTURE, "Folders").split("\n|---", 2)
     packages = re.findall(r"^\| `(\w+)/` \|", folders, flags=re.MULTILINE)

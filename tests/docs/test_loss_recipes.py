@@ -15,7 +15,7 @@ from tests.async_tests import on_both_backends
 from tests.docs.recipes import load_recipe
 from tests.facade.facades import awaited, end_session
 from tests.polling import until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 pytestmark = pytest.mark.slow
 

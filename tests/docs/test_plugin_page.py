@@ -17,8 +17,8 @@ from uuid import UUID
 import pytest
 
 from tauraft import limits
-from tauraft.fsm.resolve import has_order, schema_of
-from tauraft.sql.columns import sql_type
+from tauraft.fsm.codecs.resolve import has_order, schema_of
+from tauraft.server.sql.columns import sql_type
 from tauraft.testing import check_fsm
 from tests.docs.pages import DOCS, section, snippets, table
 

@@ -35,7 +35,7 @@ import pytest
 import tauraft
 from tauraft import config
 from tauraft.cli.main import root
-from tauraft.service_links import is_injected
+from tauraft.util.user_input import is_injected
 from tests.docs.pages import DOCS, PAGES, ROOT, Snippet, named, snippets
 
 RUN = [ROOT / "README.md", *(page for page in PAGES if DOCS in page.parents and snippets(page, "python", "sql"))]

@@ -18,7 +18,7 @@ from tauraft_primitives.cron.messages import MAX_JOBS
 from tauraft_primitives.cron.specs import read_spec
 from tests.docs.pages import DOCS
 from tests.facade.facades import awaited, end_session
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 CRON_PAGE = (DOCS / "primitives/cron.md").read_text(encoding="utf-8")
 

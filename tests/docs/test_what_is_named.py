@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import tauraft
-from tauraft.machine import change_log
+from tauraft.server.state_machine import change_log
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tests.docs.command_lines import why_wrong
 from tests.docs.pages import PAGES, ROOT, named, snippets

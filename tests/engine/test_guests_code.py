@@ -21,11 +21,11 @@ import pytest
 from tauraft import errors
 from tauraft.engine.bridge import SignalState
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.logs import get_logger, handled_apart
+from tauraft.util.logs import get_logger, handled_apart
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.facade.facades import blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 NAME = "tauraft.node"
 
@@ -112,7 +112,7 @@ def test_a_log_handler_that_raises_or_blocks_does_not_stop_the_engine(
 def test_too_many_messages_for_a_slow_handler_are_dropped_and_counted(
     handle: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tauraft.logs.MAX_RECORDS", 50)
+    monkeypatch.setattr("tauraft.util.logs.MAX_RECORDS", 50)
     is_busy, may_go_on, handled = threading.Event(), threading.Event(), list[str]()
 
     def slow(message: str) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.engine.memory_limit import memory_limit_bytes, sql_memory_bytes
+from tauraft.engine.memory import memory_limit_bytes, sql_memory_bytes
 from tauraft.limits import MIB
 
 V2 = "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 import tauraft
-from tauraft.cli.new_plugin import names_of, rendered
+from tauraft.cli.commands.new_plugin import names_of, rendered
 from tauraft.errors import InvalidCommand
 from tauraft.simulator.world import World, run_world
 from tests.examples.conftest import EXAMPLES

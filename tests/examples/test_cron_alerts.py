@@ -128,7 +128,7 @@ def test_hanging_failing_and_waiting_jobs_stay_in_the_metrics_among_many_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reports, "MAX_MEASURED_NAMES", 2)
-    monkeypatch.setattr("tauraft.machine.runner.MAX_MEASUREMENTS", 11)
+    monkeypatch.setattr("tauraft.server.state_machine.runner.MAX_MEASUREMENTS", 11)
     replica = Harness(Cron)
     for name in ("a", "b", "c", "fails", "waits"):
         declare(replica, "@daily", f"{name}/own")

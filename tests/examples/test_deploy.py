@@ -20,8 +20,8 @@ import pytest
 import yaml
 
 from tauraft.config import cluster_options
-from tauraft.machine import MemoryRow
-from tauraft.replica.maintenance.quota_keeper import capacity_bytes
+from tauraft.server.replica.maintenance.quota_keeper import capacity_bytes
+from tauraft.server.state_machine import MemoryRow
 from tests.docs.command_lines import why_wrong
 from tests.examples.conftest import EXAMPLES
 from tests.examples.deployment_files import DEPLOY, kubernetes, started, text_of

@@ -15,7 +15,7 @@ from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.facade.caller_core import BODIES_TIMEOUT_S, CLOSE_TIMEOUT_S
 from tauraft.facade.primitives import CUT_OFF_S
 from tauraft.limits import FINAL_BACKUP_S, STANDBYS_TIMEOUT_S
-from tauraft.replica import LAST_S
+from tauraft.server.replica import LAST_S
 from tests.docs.command_lines import why_wrong
 from tests.docs.pages import DOCS, section
 from tests.examples.deployment_files import DEPLOY, kubernetes, text_of

@@ -9,7 +9,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.protocol.system import Close
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 NAMESPACE = "/raft/test"
 

@@ -16,7 +16,7 @@ from tauraft_plugins.barriers.doubles import DoubleBarriers
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_primitives.partitions.handle import AsyncPartitioner
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 def leading(cluster: Any, name: str = "e") -> Any:

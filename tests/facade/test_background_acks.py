@@ -19,13 +19,13 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
-from tauraft.machine.batch import Item
-from tauraft.service.connections import failure
+from tauraft.server.service.connections import failure
+from tauraft.server.state_machine.batch import Item
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues import _blocking as handles
 from tauraft_primitives.queues.messages import Ack
-from tests.service.machine_replica import MachineHost, MachineReplica
+from tests.server.service.machine_replica import MachineHost, MachineReplica
 
 NAMESPACE = "/raft/test"
 

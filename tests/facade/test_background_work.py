@@ -15,7 +15,7 @@ from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
 from tests.facade.facades import blocking
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 WHOLE_LIFE = ["start", "closing", "stop", "wait"]
 

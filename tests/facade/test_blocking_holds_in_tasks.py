@@ -21,7 +21,7 @@ from tauraft.testing import MemoryCluster
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.async_tests import on_both_backends
 from tests.facade import facades
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 either_loop = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 

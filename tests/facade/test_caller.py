@@ -15,17 +15,17 @@ import pytest
 import trio
 
 from tauraft import errors
-from tauraft.client.connector import LocalDialer
+from tauraft.client.links.connector import LocalDialer
 from tauraft.engine import engine
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller import AsyncCaller
 from tauraft.handle import AsyncLossGuard
-from tauraft.service.command_service import CommandService
-from tauraft.system import boottime_ns
+from tauraft.server.service.command_service import CommandService
+from tauraft.util.system import boottime_ns
 from tests.async_tests import on_both_backends
 from tests.polling import wait_until
-from tests.service.memory_replica import Add, Count, Give, MemoryReplica, Take
+from tests.server.service.memory_replica import Add, Count, Give, MemoryReplica, Take
 
 
 class MemoryHost:
@@ -167,7 +167,7 @@ def test_a_slow_start_logs_the_local_replicas_reason_once(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.5)
-    monkeypatch.setattr("tauraft.service.no_leader_notices.LOOK_EVERY_NS", 10_000_000)
+    monkeypatch.setattr("tauraft.server.service.no_leader_notices.LOOK_EVERY_NS", 10_000_000)
     monkeypatch.setattr(MemoryReplica, "unavailable_reason", "1 of 3 members are running")
     host.has_leader = False
     with pytest.raises(errors.NoLeader, match="1 of 3 members"):

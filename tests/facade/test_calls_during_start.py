@@ -13,7 +13,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft_plugins.kv.fsm import KeyValue
 from tests.facade.concurrency import InThread
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 CALLS = {
     "command": lambda cluster: cluster.kv.put("k", b""),

@@ -26,7 +26,7 @@ from tests.facade.kinds_of_holds import (
     take_and_give_back,
 )
 from tests.line_tracing import traced_by
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 __all__ = ["host"]
 

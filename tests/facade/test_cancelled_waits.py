@@ -17,14 +17,14 @@ import pytest
 
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.fsm import FSM
-from tauraft.machine.batch import Item
-from tauraft.plugin_finder import find_plugins
+from tauraft.fsm.plugin_finder import find_plugins
 from tauraft.protocol.system import Withdraw
+from tauraft.server.state_machine.batch import Item
 from tauraft_primitives.locks.messages import AwaitRecall
 from tests.client.seats import Note, Seats, WaitForEver
 from tests.facade.facades import awaited
 from tests.facade.waits import KINDS, Wait
-from tests.service.machine_replica import MachineHost, MachineReplica
+from tests.server.service.machine_replica import MachineHost, MachineReplica
 
 BUNDLED: Final = [fsm for fsm in find_plugins(autoload=True).fsms if fsm.__module__.startswith("tauraft_plugins.")]
 ROUNDS: Final = 8

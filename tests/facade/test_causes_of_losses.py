@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from tauraft import errors
-from tauraft.facade.incidents import MAX_LINES
+from tauraft.facade.hold_tracking.incidents import MAX_LINES
 from tauraft.protocol.operators import RevokeSession
 from tauraft.testing import MemoryCluster, SimulatedCluster
 

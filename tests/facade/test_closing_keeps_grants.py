@@ -9,7 +9,7 @@ import trio
 from tests.client.seats import GAVE_UP, Book, Outcomes, Seats
 from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 def seats_after_the_session(host: MachineHost) -> dict[int, str]:

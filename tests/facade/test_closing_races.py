@@ -13,7 +13,7 @@ from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.facade.concurrency import InThread
 from tests.facade.facades import blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 def test_a_waiting_close_returns_when_another_close_has_finished(monkeypatch):

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tauraft import errors, twin
+from tauraft import errors
 from tauraft.facade._blocking.cluster import Client, Cluster, Node
 from tauraft.facade.cluster import AsyncCluster
 from tauraft.keys import Key, Rank
@@ -19,10 +19,11 @@ from tauraft.storage.data_dir import DataDirectory
 from tauraft.storage.file_system import RealFileSystem
 from tauraft.storage.member_record import save_halted
 from tauraft.types import Member
+from tauraft.util import twin
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.kv.messages import Put
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 NAMESPACE = "/raft/test"
 
@@ -267,7 +268,7 @@ async def go(thing: AsyncThing) -> int:  # await it
                     item.value())
 '''
     assert twin.blocking(source, "thing.py").splitlines() == [
-        "# Generated from thing.py by `python -m tauraft.twin`; change that file, not this one.",
+        "# Generated from thing.py by `python -m tauraft.util.twin`; change that file, not this one.",
         '"""Await ``Thing``: ``thing.go()``."""',
         "",
         "def go(thing: Thing) -> int:  # await it",

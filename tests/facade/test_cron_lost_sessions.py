@@ -17,7 +17,7 @@ from tauraft_primitives.cron import _blocking_runner, runner
 from tauraft_primitives.cron.messages import Delete
 from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from tests.facade.facades import blocking
 from tests.facade.inspection import states
 from tests.polling import wait_until
 from tests.processes import is_alive
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 LONG_S = 600  # a test that waits this long has failed
 

@@ -15,7 +15,7 @@ from tauraft.client.watch import Frame
 from tauraft.facade.delegate import Delegate
 from tauraft.hookspecs import hookimpl
 from tauraft.keys import Key, Rank
-from tauraft.service import requests
+from tauraft.server.service import requests
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.cron.messages import History

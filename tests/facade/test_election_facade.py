@@ -11,14 +11,14 @@ import pytest
 import tauraft
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.replica.service_interface import LeaderInfo
+from tauraft.server.replica.service_interface import LeaderInfo
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread, all_of
 from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

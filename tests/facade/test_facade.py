@@ -27,7 +27,7 @@ from tauraft_primitives.kv.messages import Put
 from tests.async_tests import on_both_backends
 from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

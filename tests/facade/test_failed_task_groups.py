@@ -16,7 +16,7 @@ from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.facade.facades import NAMESPACE, awaited, end_session
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 pytestmark = [pytest.mark.backend("asyncio"), pytest.mark.dependency_internals]
 

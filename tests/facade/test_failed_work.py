@@ -20,7 +20,7 @@ from tauraft_plugins.queues.fsm import Queues
 from tests.async_tests import on_both_backends
 from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 TIMEOUT_S = 20
 

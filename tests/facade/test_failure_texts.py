@@ -5,8 +5,8 @@ import pytest
 import tauraft
 from tauraft import errors
 from tauraft.fsm import FSM, Context, answers, applies
-from tauraft.fsm.payloads import encode_part
-from tauraft.http.failures import body_of
+from tauraft.fsm.codecs.payloads import encode_part
+from tauraft.http.api.failures import body_of
 from tauraft.keys import Rank
 from tauraft.protocol.delegation import AskFor, RunFor
 from tauraft.testing import MemoryCluster

@@ -25,7 +25,7 @@ from tauraft.fsm import FSM
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.kv.messages import KEYS, Get
 from tests.facade.facades import blocking
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 # Values for required parameters, by name. If a new method has a parameter that is missing here, the test fails.
 ARGUMENTS: dict[str, Any] = {

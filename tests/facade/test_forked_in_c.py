@@ -19,11 +19,12 @@ from random import Random
 
 import pytest
 
-from tauraft import errors, forks
+from tauraft import errors
 from tauraft.engine import engine
 from tauraft.facade._blocking.cluster import Cluster
-from tauraft.forks import keep_from_children
 from tauraft.storage import presence
+from tauraft.util import forks
+from tauraft.util.forks import keep_from_children
 from tests.storage.data_directories import prepare
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the C library is found by another name")

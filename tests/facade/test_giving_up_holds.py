@@ -16,7 +16,7 @@ from tauraft_primitives.queues.messages import Extend
 from tests.facade.concurrency import InThread
 from tests.facade.facades import blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost, MachineReplica
+from tests.server.service.machine_replica import MachineHost, MachineReplica
 
 
 class DelayingReplica(MachineReplica):

@@ -16,10 +16,10 @@ from tauraft import errors, holds
 from tauraft.client.session import Session
 from tauraft.client.waiters import Submission
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.fsm.codec import names_of
+from tauraft.fsm.codecs.codec import names_of
 from tauraft.holds.blocking import acquire_hold, next_attempt
-from tauraft.machine import apply
 from tauraft.protocol.system import Close
+from tauraft.server.state_machine import apply
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.locks.messages import Acquire, Break, GiveBack, QueuePosition
@@ -27,7 +27,7 @@ from tauraft_primitives.partitions.messages import AwaitCall
 from tests.facade.concurrency import InThread
 from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

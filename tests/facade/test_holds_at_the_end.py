@@ -15,16 +15,17 @@ from contextlib import asynccontextmanager, closing
 import pytest
 import trio
 
-from tauraft import errors, system
+from tauraft import errors
 from tauraft.engine import engine as engine_room
 from tauraft.engine.bridge import mailbox_here
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.machine.sessions.store import SessionEvent
+from tauraft.server.state_machine.sessions.store import SessionEvent
+from tauraft.util import system
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.semaphores.fsm import Semaphores
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 class FailingHost(MachineHost):

@@ -21,7 +21,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.kv.messages import MAX_BATCH_WRITES
 from tauraft_primitives.kv.transaction import Transaction
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 NAMESPACE = "/raft/test"
 

@@ -12,14 +12,14 @@ import pytest
 
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.machine.batch import Item
+from tauraft.server.state_machine.batch import Item
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import Release
 from tests.facade.concurrency import InThread
 from tests.facade.facades import blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost, MachineReplica
+from tests.server.service.machine_replica import MachineHost, MachineReplica
 
 
 class SlowReplica(MachineReplica):

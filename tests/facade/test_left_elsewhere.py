@@ -16,7 +16,7 @@ import trio
 
 from tests.facade.facades import awaited, blocking
 from tests.facade.kinds_of_holds import KINDS, host, is_free, take_and_give_back
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 __all__ = ["host"]
 

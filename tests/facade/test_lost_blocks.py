@@ -19,7 +19,7 @@ from tauraft_primitives.locks.handle import MAX_REMEMBERED
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
 from tests.facade.facades import awaited, blocking, end_session
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 
 from tauraft import Compare, errors
 from tauraft.commands import Ack, Get, Put
-from tauraft.facade.command_paths import may_have_run, may_write_without, parse
+from tauraft.facade.hold_tracking.hold_commands import may_have_run, may_write_without, parse
 from tauraft.fsm import Command
 from tauraft.handle import despite_lost_holds, encode_part
 from tauraft.testing import MemoryCluster, SimulatedCluster

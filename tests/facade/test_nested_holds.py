@@ -16,7 +16,7 @@ from tauraft import errors
 from tauraft.commands import CheckHold
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tests.facade.facades import awaited, blocking
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 pytestmark = pytest.mark.slow
 

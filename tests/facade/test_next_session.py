@@ -17,7 +17,7 @@ from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
 from tests.facade.facades import NAMESPACE, awaited, blocking, end_session
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ from tests.async_tests import on_both_backends
 from tests.facade.facades import awaited, blocking
 from tests.facade.inspection import waiters
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

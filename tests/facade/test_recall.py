@@ -10,7 +10,7 @@ from tauraft import errors
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure, RecallListener
 from tauraft.fsm import Command
-from tauraft.fsm.payloads import encode_answer
+from tauraft.fsm.codecs.payloads import encode_answer
 from tauraft.handle import Recall
 from tauraft_primitives.locks.messages import AwaitRecall, Release
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tauraft.machine.runner import Runner
+from tauraft.server.state_machine.runner import Runner
 from tauraft.testing import AsyncMemoryCluster
 from tests.polling import wait_until
 

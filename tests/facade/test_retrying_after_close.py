@@ -16,7 +16,7 @@ from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
 from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 def entering(block):

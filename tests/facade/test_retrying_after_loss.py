@@ -15,7 +15,7 @@ from tauraft_primitives.locks.messages import LOCKS, Release
 from tests.async_tests import on_both_backends
 from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 KEPT_TTL_S = 8  # a retry that should have been refused waits for this long
 

@@ -23,7 +23,7 @@ from tests.facade.concurrency import InThread
 from tests.facade.facades import NAMESPACE
 from tests.polling import wait_until
 from tests.project.fresh_process import in_fresh_process
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

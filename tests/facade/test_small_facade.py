@@ -22,7 +22,7 @@ from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread, all_of
 from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 
 from tauraft import InvalidOption
 from tauraft.config import OTHER_VARIABLES, ClientOptions, ClusterOptions, client_options, cluster_options, node_options
-from tauraft.service_links import is_injected
+from tauraft.util.user_input import is_injected
 
 NAMESPACE = "/raft/x"
 OPTIONS = sorted({field.name for kind in (ClusterOptions, ClientOptions) for field in fields(kind)})

@@ -10,7 +10,7 @@ import pytest
 from tauraft import errors
 from tauraft.client.session import Session
 from tauraft.commands import Put
-from tauraft.fsm.codec import names_of
+from tauraft.fsm.codecs.codec import names_of
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.locks.messages import Acquire, AwaitEnd, Break, Holds, Release, Renew
 
@@ -139,7 +139,7 @@ def test_a_batch_of_renewals_is_not_split_while_the_cluster_is_unavailable(clust
 
 
 def test_a_hold_is_still_renewed_after_many_others_have_come_and_gone(monkeypatch):
-    monkeypatch.setattr("tauraft.facade.hold_renewals.SWEEP_AT", 2)
+    monkeypatch.setattr("tauraft.facade.hold_tracking.hold_renewals.SWEEP_AT", 2)
     with MemoryCluster(session_ttl=600) as cluster:
         tenure, token = acquire(cluster)
         for name in "abc":

@@ -16,7 +16,7 @@ import tauraft
 from tauraft import config
 from tauraft.commands import Enqueue, Put
 from tauraft.fsm.checks import Checked, Seconds
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Barrier
 from tauraft.testing import MemoryCluster, Scenario, SimulatedCluster
 from tauraft_primitives.cron.specs import read_spec

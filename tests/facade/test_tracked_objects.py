@@ -17,7 +17,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_plugins.kv.fsm import KeyValue
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 pytestmark = pytest.mark.dependency_internals
 

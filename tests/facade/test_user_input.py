@@ -1,4 +1,4 @@
-"""Tests ``tauraft.user_input`` and its callers.
+"""Tests ``tauraft.util.user_input`` and its callers.
 
 Text that people type, paste or save must either work like its clean form, or raise an error that names the cause.
 """
@@ -14,11 +14,11 @@ import pytest
 from click import BadParameter
 
 from tauraft import Client, Cluster, InvalidNamespace, InvalidOption
-from tauraft.addresses import normal
 from tauraft.cli import Seconds, Target
 from tauraft.config import is_set_outside
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
-from tauraft.user_input import boolean, clean, decode, listed, meant, seconds, whole
+from tauraft.util.addresses import normal
+from tauraft.util.user_input import boolean, clean, decode, listed, meant, seconds, whole
 
 KEY = "0123456789abcdef" * 4
 MEMBERS = Key(Rank.MEMBER, bytes.fromhex(KEY))

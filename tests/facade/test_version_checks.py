@@ -14,8 +14,8 @@ import tauraft
 from tauraft.facade import version_checks
 from tauraft.fsm import FSM, Context, Table, answers, applies
 from tauraft.protocol.calls import PLUGIN_VERSION
-from tauraft.replica.maintenance.upgrades import Upgrades
-from tauraft.service import command_service
+from tauraft.server.replica.maintenance.upgrades import Upgrades
+from tauraft.server.service import command_service
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tests.cluster.harness import ROOT
 from tests.polling import wait_until

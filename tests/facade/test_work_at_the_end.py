@@ -24,7 +24,7 @@ from tauraft_plugins.partitions.fsm import Partitions
 from tauraft_plugins.queues.fsm import Queues
 from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tauraft.formation.genesis import (
     encode_acceptor,
     encode_genesis,
 )
-from tauraft.fsm.codec import CodecError
+from tauraft.fsm.codecs.codec import CodecError
 
 pytestmark = pytest.mark.untimed
 

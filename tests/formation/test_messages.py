@@ -5,7 +5,7 @@ import pytest
 
 from tauraft.formation import messages
 from tauraft.formation.genesis import AcceptedGenesis, Ballot, Genesis, Voter
-from tauraft.fsm.codec import CodecError
+from tauraft.fsm.codecs.codec import CodecError
 
 GENESIS = Genesis(b"0" * 16, "/raft/a", (Voter("a", 1),), "a")
 REPORT = messages.PeerReport("a", 7, ("/ip4/127.0.0.1/tcp/1",), 1.5, messages.State.MEMBER, b"c" * 16)

@@ -8,11 +8,11 @@ import pytest
 
 from tauraft.errors import CommandFailed, QuotaExceeded, Refused, TooLarge
 from tauraft.fsm import FSM, Command, Index, Query, Table, answers, applies
-from tauraft.fsm.attributes import declared_indexes
-from tauraft.machine import Registry, levels
-from tauraft.machine.handlers.plugin_errors import explain
-from tauraft.names import SYSTEM
+from tauraft.fsm.declarations.attributes import declared_indexes
 from tauraft.protocol.system import Activate, SetQuota
+from tauraft.server.state_machine import Registry, levels
+from tauraft.server.state_machine.handlers.plugin_errors import explain
+from tauraft.util.names import SYSTEM
 from tests.primitives.harness import Harness
 
 NAME = "test.jobs"
@@ -221,7 +221,7 @@ def test_a_snapshot_loads_with_a_warning_that_names_an_edited_index(replica, fun
 
 
 def test_loading_checks_a_bounded_sample_from_all_parts_of_a_large_table(replica, monkeypatch):
-    monkeypatch.setattr("tauraft.machine.replay.edited_indexes.MAX_CHECKED_ROWS", 10)
+    monkeypatch.setattr("tauraft.server.state_machine.replay.edited_indexes.MAX_CHECKED_ROWS", 10)
     act(replica, lambda fsm: fsm.jobs.update({key: Job("many", key, str(key)) for key in range(200)}))
     seen = []
     reload_with(replica, lambda job: seen.append(job.rank) or job.alias)

@@ -13,11 +13,11 @@ import pytest
 from tauraft.errors import InvalidArgument, InvalidOption, PluginMissing, Refused
 from tauraft.fsm import FSM, Command, Context, Query, QueryContext, Table, Ticket, answers, applies, migrates, withdraws
 from tauraft.fsm.checks import Checked, Name, Seconds
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.fsm.payloads import encode_message
-from tauraft.machine import Registry
-from tauraft.machine.tables import StoredSchema
-from tauraft.machine.upgrades.plugin_schemas import schema_bytes
+from tauraft.server.state_machine import Registry
+from tauraft.server.state_machine.tables import StoredSchema
+from tauraft.server.state_machine.upgrades.plugin_schemas import schema_bytes
 from tauraft.testing import AsyncMemoryCluster, FSMViolation, SimulatedCluster, check_fsm
 from tests.primitives.harness import Harness
 

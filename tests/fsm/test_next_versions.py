@@ -11,7 +11,7 @@ import pytest
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import FSM, Command, Context, Query, QueryContext, Table, answers, applies, session_ended
-from tauraft.machine.registry import Registry
+from tauraft.server.state_machine.registry import Registry
 from tauraft.testing import MemoryCluster, check_fsm
 
 NAME = "test.tally"

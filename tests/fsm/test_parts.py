@@ -8,7 +8,7 @@ import pytest
 
 from tauraft import errors
 from tauraft.fsm import Message
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.protocol.system import Barrier, Close, Transaction
 from tauraft_plugins.fencing.fsm import Fencing
 from tauraft_plugins.locks.fsm import Locks

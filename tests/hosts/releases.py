@@ -28,7 +28,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tauraft.machine.levels import NEWEST
+from tauraft.server.state_machine.levels import NEWEST
 from tests.cluster.harness import ROOT, Worker
 from tests.cluster.release_trees import ORDERS, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
@@ -58,7 +58,11 @@ def make_trees(directory: Path, release: str) -> Trees:
     following = directory / "next"
     for folder in SOURCES:
         shutil.copytree(ROOT / folder, following / folder)
-    edit(following / "tauraft" / "machine" / "levels.py", f"NEWEST: Final = {NEWEST}", f"NEWEST: Final = {NEWEST + 1}")
+    edit(
+        following / "tauraft" / "server" / "state_machine" / "levels.py",
+        f"NEWEST: Final = {NEWEST}",
+        f"NEWEST: Final = {NEWEST + 1}",
+    )
     factor = f"({NEXT_COUNTS} if context.level > {NEWEST} else 1)"
     edit(
         following / "plugins" / "tauraft_plugins" / "counters" / "fsm.py",

@@ -17,7 +17,7 @@ from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.docs.pages import DOCS, snippets
 from tests.facade.concurrency import InThread
 from tests.facade.facades import blocking, end_session
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 
 @pytest.mark.slow

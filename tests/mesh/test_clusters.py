@@ -69,7 +69,7 @@ def test_a_blocking_cluster_runs_on_a_libp2p_host_in_another_thread(tmp_path: Pa
 async def test_a_blocking_cluster_in_the_libp2p_loop_fails_and_suggests_async_cluster(
     tmp_path: Path, monkeypatch
 ) -> None:
-    monkeypatch.setattr("tauraft.mesh.host_loop.RESPONSE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("tauraft.server.mesh.host_loop.RESPONSE_TIMEOUT_S", 0.1)
     async with stock_host("a") as host:
         with pytest.raises(Shutdown, match="use AsyncCluster"):
             tauraft.Cluster(NAMESPACE, host=host, data_dir=tmp_path).start()
@@ -77,7 +77,7 @@ async def test_a_blocking_cluster_in_the_libp2p_loop_fails_and_suggests_async_cl
 
 @pytest.mark.dependency_internals
 async def test_a_cluster_made_in_the_libp2p_loop_needs_no_internals_of_trio(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("tauraft.mesh.host_loop._loop_of_task", lambda task: None)
+    monkeypatch.setattr("tauraft.server.mesh.host_loop._loop_of_task", lambda task: None)
     async with stock_host("a") as host, founder(host, tmp_path) as cluster:
         await cluster.kv.put("greeting", b"hello")
 

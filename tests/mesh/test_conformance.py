@@ -22,7 +22,7 @@ class OnStockHosts:
 
     @asynccontextmanager
     async def start(self, name: str) -> AsyncIterator[Transport]:
-        from tauraft.mesh.transport import MeshTransport
+        from tauraft.server.mesh.transport import MeshTransport
 
         async with (
             stock_host(name) as host,
@@ -33,7 +33,7 @@ class OnStockHosts:
 
 class OnOwnHosts:
     def start(self, name: str) -> Transport:
-        from tauraft.mesh.transport import MeshTransport
+        from tauraft.server.mesh.transport import MeshTransport
 
         return MeshTransport(private_key(name), random=Random(name), listen=[LOOPBACK], encryption_keys=[KEY])
 

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 import tauraft
-from tauraft.peer_ids import meant_peer_id
+from tauraft.util.addresses import meant_peer_id
 from tests.mesh.kubo import TIMEOUT_S, Kubo, running_kubo
 from tests.mesh.staggered_starts import on_the_dht
 

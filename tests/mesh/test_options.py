@@ -10,9 +10,8 @@ import pytest
 
 import tauraft
 from tauraft import config
-from tauraft.addresses import as_seen, reachable, split_address
 from tauraft.errors import InvalidOption
-from tauraft.peer_ids import meant_peer_id
+from tauraft.util.addresses import as_seen, meant_peer_id, reachable, split_address
 
 LOOPBACK = ["127.0.0.1:0"]
 HOST = object()

@@ -45,7 +45,7 @@ async def test_a_connected_peer_learns_when_a_member_starts_and_stops_serving(tm
 async def test_a_dht_that_has_its_own_record_is_still_searched_for_members_of_every_release() -> None:
     from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
 
-    from tauraft.mesh.directory import Directory
+    from tauraft.server.mesh.directory import Directory
 
     async with hosts("mabc") as (middle, a, b, c):
         server = KadDHT(middle, DHTMode.SERVER)

@@ -30,7 +30,7 @@ def anyio_backend() -> str:
 
 
 def transport_on(host: Any, name: str, **options: Any) -> Any:
-    from tauraft.mesh.transport import MeshTransport
+    from tauraft.server.mesh.transport import MeshTransport
 
     return MeshTransport(private_key(name), random=Random(name), host=host, encryption_keys=[bytes(32)], **options)
 
@@ -109,7 +109,7 @@ async def test_transports_that_close_under_traffic_leave_the_applications_stream
 
     random = Random(1)
     async with stock_host("a") as a, stock_host("b") as b, transport_on(a, "a") as server:
-        from tauraft.mesh.host_loop import contained
+        from tauraft.server.mesh.host_loop import contained
 
         a.set_stream_handler(PROTOCOL, lambda stream: contained(application, stream))
         server.serve(NAMESPACE, echo)
@@ -158,7 +158,7 @@ async def test_a_host_survives_when_a_protocol_is_withdrawn_while_a_peer_negotia
 
 
 async def test_a_peer_is_dialled_again_if_its_old_connection_is_silent(monkeypatch) -> None:
-    monkeypatch.setattr("tauraft.mesh.dialer.UNRESPONSIVE_S", 0.5)
+    monkeypatch.setattr("tauraft.server.mesh.dialer.UNRESPONSIVE_S", 0.5)
     async with stock_host("a") as a, stock_host("b") as lost, transport_on(a, "a") as transport:
         await connect(a, lost)
         lost.get_network().set_stream_handler(lambda stream: trio.sleep_forever())
@@ -187,7 +187,7 @@ async def test_strangers_on_the_built_in_libp2p_host_cannot_displace_a_member(mo
     from libp2p.peer.id import ID
     from multiaddr import Multiaddr
 
-    monkeypatch.setattr("tauraft.mesh.own_host.MAX_STRANGERS", 2)
+    monkeypatch.setattr("tauraft.server.mesh.own_host.MAX_STRANGERS", 2)
     async with (
         transport_on(None, "a", listen=[LOOPBACK]) as node,
         stock_host("b") as b,
@@ -209,7 +209,7 @@ async def test_the_built_in_libp2p_host_does_not_count_closed_connections(monkey
     from libp2p.peer.id import ID
     from multiaddr import Multiaddr
 
-    monkeypatch.setattr("tauraft.mesh.own_host.MAX_HOST_CONNECTIONS", 4)
+    monkeypatch.setattr("tauraft.server.mesh.own_host.MAX_HOST_CONNECTIONS", 4)
     async with transport_on(None, "a", listen=[LOOPBACK]) as node, stock_host("b") as b:
         for _ in range(8):
             connection = await b.get_network().dial_addr(Multiaddr(node.addresses[0]), ID.from_base58(node.peer_id))
@@ -222,7 +222,7 @@ async def test_the_built_in_libp2p_host_disconnects_a_flooding_stranger_but_not_
     excess: str, dialler: str, monkeypatch
 ) -> None:
     allowance_bytes = 512 << 10
-    monkeypatch.setattr("tauraft.mesh.own_host.STRANGERS_BYTES", allowance_bytes)
+    monkeypatch.setattr("tauraft.server.mesh.own_host.STRANGERS_BYTES", allowance_bytes)
     async with (
         transport_on(None, "a", listen=[LOOPBACK]) as node,
         stock_host("b") as b,
@@ -255,7 +255,7 @@ async def test_the_built_in_libp2p_host_disconnects_a_flooding_stranger_but_not_
 
 
 async def test_the_ip_address_that_sent_most_on_open_connections_loses_one() -> None:
-    from tauraft.mesh.strangers import StrangerTraffic
+    from tauraft.server.mesh.strangers import StrangerTraffic
 
     traffic = StrangerTraffic(100)
 

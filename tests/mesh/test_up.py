@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import tauraft
-from tauraft.addresses import plain
+from tauraft.util.addresses import plain
 from tests.cluster.harness import Processes, Worker
 from tests.mesh.hosts import host_in_thread, stock_host
 from tests.polling import until

@@ -3,7 +3,7 @@
 import pytest
 
 from tauraft.node.evidence_file import Evidence, EvidenceFile, SavedDigests
-from tests.replica.cluster import CLUSTER_ID, Cluster
+from tests.server.replica.cluster import CLUSTER_ID, Cluster
 
 WRITTEN_BY_0_6_0 = bytes.fromhex(
     "93c41030313233343536373839616263646566029192aa61636d652e7365617473c418"

@@ -16,10 +16,10 @@ from click.testing import CliRunner, Result
 from tauraft.cli.main import root
 from tauraft.errors import CommandFailed, Shutdown, TauraftError
 from tauraft.fsm import Command
-from tauraft.fsm.payloads import encode_message
-from tauraft.machine import Item
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.node.fatal_entries import MARKER_FILE, CrashMarker, OfflineReplay, naming_out_of_memory
 from tauraft.protocol.system import Transaction
+from tauraft.server.state_machine import Item
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
 from tests.node import halls
@@ -133,6 +133,8 @@ def test_running_out_of_memory_while_encoding_an_answer_names_the_handler(
 ) -> None:
     replica = Harness(Halls)
     alice = replica.open()
-    monkeypatch.setattr("tauraft.machine.runner.encode_answer", lambda message, value: halls.exhaust_memory())
+    monkeypatch.setattr(
+        "tauraft.server.state_machine.runner.encode_answer", lambda message, value: halls.exhaust_memory()
+    )
     with pytest.raises(Shutdown, match=f"{NAME}/Build"), naming_out_of_memory(replica.machine, NAMESPACE, None):
         alice.run(command)

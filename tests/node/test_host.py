@@ -16,10 +16,10 @@ import trio.testing
 
 from tauraft.config import cluster_options
 from tauraft.errors import DataDirectoryError
-from tauraft.machine.registry import load_plugins
 from tauraft.node import reach
 from tauraft.node.host import NodeHost
 from tauraft.node.namespace import Namespace
+from tauraft.server.state_machine.registry import load_plugins
 from tauraft.storage.log_store import StorageFailed, StorageFull
 
 OPTIONS = cluster_options("/raft/host", {"storage": "memory"})

@@ -12,8 +12,8 @@ import pytest
 import trio
 
 import tauraft
-from tauraft import late_imports
 from tauraft.node import host, remaining_imports
+from tauraft.util import late_imports
 from tests.project.fresh_process import in_fresh_process
 
 OPEN = """
@@ -49,7 +49,7 @@ def test_a_standby_starts_without_the_code_of_a_member(tmp_path, monkeypatch):
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
     with tauraft.Cluster("/raft/late", data_dir=tmp_path / "data", discovery=[], expect=1):
         loaded = json.loads(with_cluster(tmp_path, "cluster.kv.put('a', b''); print(json.dumps(list(sys.modules)))"))
-    unwanted = {f"tauraft.{name}" for name in ("administration", "formation", "replica", "service")}
+    unwanted = {"tauraft.formation", *(f"tauraft.server.{name}" for name in ("administration", "replica", "service"))}
     assert not {*unwanted, "tauraft_plugins", "cryptography"} & set(loaded)
 
 
@@ -98,7 +98,7 @@ resource.setrlimit(resource.RLIMIT_NOFILE, before)
 def test_a_fork_waits_for_an_import_even_after_ctrl_c(tmp_path):
     source = """
 import __main__, signal, threading, time
-from tauraft.late_imports import _imports
+from tauraft.util.late_imports import _imports
 __main__.began.set()
 while not _imports._forking:
     time.sleep(0.01)
@@ -110,7 +110,7 @@ IS_WHOLE = True
     (tmp_path / "slow.py").write_text(source, "utf-8")
     code = f"""
 import os, sys, threading
-from tauraft.late_imports import import_late
+from tauraft.util.late_imports import import_late
 sys.path.append({str(tmp_path)!r})
 began = threading.Event()
 threading.Thread(target=import_late, args=["slow"], daemon=True).start()
@@ -131,7 +131,7 @@ def test_the_exit_waits_for_an_import_and_then_allows_only_needed_ones(tmp_path)
     code = f"""
 import atexit, sys, threading
 atexit.register(lambda: (print("exit"), import_ahead("optional"), import_late("needed")))
-from tauraft.late_imports import import_ahead, import_late
+from tauraft.util.late_imports import import_ahead, import_late
 sys.path.append({str(tmp_path)!r})
 began = threading.Event()
 threading.Thread(target=import_ahead, args=["running"], daemon=True).start()
@@ -142,7 +142,7 @@ began.wait()
 
 def test_an_import_gives_up_on_a_thread_that_holds_the_modules_lock(late_module, monkeypatch):
     late_module.write_text(
-        "import pytest, tauraft.late_imports as late\nwith pytest.raises(TimeoutError) as raised: late.import_late(__name__)",
+        "import pytest, tauraft.util.late_imports as late\nwith pytest.raises(TimeoutError) as raised: late.import_late(__name__)",
         "utf-8",
     )
     monkeypatch.setattr(late_imports, "TIMEOUT_S", 0.05)

@@ -4,7 +4,7 @@ import pytest
 
 import tauraft
 from tauraft.config import cluster_options
-from tests.machine.upgrades.desks import NAME, First, Second, Write
+from tests.server.state_machine.upgrades.desks import NAME, First, Second, Write
 
 
 def test_the_environment_can_hold_a_plugin(monkeypatch):

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import tauraft
-from tauraft.machine import Machine, load_plugins
 from tauraft.node.new_cluster import load_backup, read_archive
-from tauraft.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.state_machine import Machine, load_plugins
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft_primitives.kv.messages import Items

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.engine import memory_limit
+from tauraft.engine import memory
 from tauraft.limits import MIB
-from tauraft.replica.maintenance import quota_keeper
+from tauraft.server.replica.maintenance import quota_keeper
 from tests.node.single_host import Host
 
 pytestmark = pytest.mark.slow
@@ -30,7 +30,7 @@ def test_restore_and_recover_name_each_limit_that_the_state_exceeds(
         cluster.set_quota(quota)
         (tmp_path / "backup.tar").write_bytes(b"".join(cluster.backup()))
     monkeypatch.setattr(quota_keeper, "MIN_CAPACITY_BYTES", 200_000)
-    monkeypatch.setattr(memory_limit, "host_memory_bytes", lambda: [memory_bytes])
+    monkeypatch.setattr(memory, "host_memory_bytes", lambda: [memory_bytes])
     for done in (new.run("restore", tmp_path / "backup.tar"), old.run("recover", "--yes")):
         assert len(done["warnings"]) == len(expected)
         assert all(part in text for part, text in zip(expected, done["warnings"], strict=True))

@@ -18,10 +18,10 @@ import trio.testing
 import tauraft
 from tauraft.discovery.dns import DnsDiscoverer, NoAnswer
 from tauraft.discovery.local_host import LocalHostDiscoverer
-from tauraft.engine import interfaces
+from tauraft.engine import resolver
 from tauraft.engine.background import AsyncTasks
-from tauraft.host_faults import LOG_EVERY_S, ShortageLog
-from tauraft.http import keyring, server
+from tauraft.http import server
+from tauraft.http.api import keyring
 from tauraft.keys import Key, Rank
 from tauraft.node import copies, failures, host
 from tauraft.node.plugins import hook_calls
@@ -30,6 +30,7 @@ from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport import local_socket
 from tauraft.transport.transport import StreamClosed
+from tauraft.util.host_faults import LOG_EVERY_S, ShortageLog
 from tests.polling import until, wait_until
 from tests.project.fresh_process import in_fresh_process
 from tests.shortages import without_descriptors, without_threads
@@ -113,8 +114,8 @@ def test_plugins_get_metrics_again_after_a_shortage(monkeypatch):
 
 def test_the_previous_interfaces_stay_during_a_shortage(monkeypatch):
     answers = [no_descriptor(), ["10.0.0.1"], no_descriptor(), ["10.0.0.2"]]
-    monkeypatch.setattr(interfaces, "interface_ips", mock.Mock(side_effect=answers))
-    found = interfaces.Interfaces()
+    monkeypatch.setattr(resolver, "interface_ips", mock.Mock(side_effect=answers))
+    found = resolver.Interfaces()
     with pytest.raises(OSError, match="open files"):
         found.ips()
     assert [found.ips() for _ in range(3)] == [["10.0.0.1"], ["10.0.0.1"], ["10.0.0.2"]]

@@ -18,18 +18,19 @@ from typing import Any
 import anyio
 import pytest
 
-from tauraft import Cluster, errors, twin
+from tauraft import Cluster, errors
 from tauraft.facade._blocking.primitives import Primitives
+from tauraft.fsm.plugin_finder import find_plugins
 from tauraft.handle import Frame
 from tauraft.http import serve
-from tauraft.plugin_finder import find_plugins
 from tauraft.testing import MemoryCluster
+from tauraft.util import twin
 from tests.facade.concurrency import InThread
 from tests.facade.facades import awaited, blocking, end_session
 from tests.http.console.visitors import Visitor
 from tests.polling import wait_until
 from tests.project.public_imports import private_imports
-from tests.service.machine_replica import MachineHost
+from tests.server.service.machine_replica import MachineHost
 
 ROOT = Path(__file__).parent.parent.parent
 FOLDERS = {"acme_mutex": "primitives/tauraft_primitives/locks", "acme_mutex_plugin": "plugins/tauraft_plugins/locks"}
@@ -290,7 +291,7 @@ def test_the_copys_holds_are_renewed_or_expire(copy: Any) -> None:
 @pytest.fixture
 def operated(copy: Any, connect_commands_to: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster]:
     """A cluster that the command line connects to."""
-    monkeypatch.setattr("tauraft.cli.doctor.AGAIN_S", 0)
+    monkeypatch.setattr("tauraft.cli.commands.doctor.AGAIN_S", 0)
     with MemoryCluster() as cluster:
         connect_commands_to(cluster)
         yield cluster

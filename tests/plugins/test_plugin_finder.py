@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import tauraft_plugins.locks
-from tauraft import plugin_finder
-from tauraft.machine.registry import load_plugins
+from tauraft.fsm import plugin_finder
+from tauraft.server.state_machine.registry import load_plugins
 
 
 def without_ours(*, group: str) -> metadata.EntryPoints:

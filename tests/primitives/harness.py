@@ -16,16 +16,16 @@ from typing import Any, Generic, TypeVar
 from tauraft import errors
 from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Query
-from tauraft.fsm.payloads import decode_answer
-from tauraft.machine import levels
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item, encode_batch
-from tauraft.machine.catalog import CatalogEntry
-from tauraft.machine.registry import Registry
-from tauraft.machine.sessions.store import Outcome
-from tauraft.names import SYSTEM
+from tauraft.fsm.codecs.payloads import decode_answer
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, Open, SetWall, Tick, Withdraw
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.apply import Machine
+from tauraft.server.state_machine.batch import Item, encode_batch
+from tauraft.server.state_machine.catalog import CatalogEntry
+from tauraft.server.state_machine.registry import Registry
+from tauraft.server.state_machine.sessions.store import Outcome
+from tauraft.util.names import SYSTEM
 
 R = TypeVar("R")
 SECOND_NS = 1_000_000_000

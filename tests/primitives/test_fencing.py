@@ -9,8 +9,8 @@ import pytest
 from tauraft.errors import InvalidArgument, NotHolder
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.machine import Registry, levels
 from tauraft.protocol.system import Resume, Suspend, Transaction
+from tauraft.server.state_machine import Registry, levels
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks

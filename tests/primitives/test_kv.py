@@ -8,9 +8,9 @@ import pytest
 
 from tauraft import errors
 from tauraft.fsm import Message
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.fsm.holds import PORTION
-from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine import levels
+from tauraft.server.state_machine import levels
 from tauraft.types import Compare, Page
 from tauraft_plugins.fencing.fsm import Fencing
 from tauraft_plugins.kv import fsm as kv_fsm

@@ -8,7 +8,7 @@ import pytest
 
 from tauraft.errors import NotHolder
 from tauraft.holds import position_in_words
-from tauraft.machine import levels
+from tauraft.server.state_machine import levels
 from tauraft.types import instant
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import (

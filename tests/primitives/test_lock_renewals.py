@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tauraft.errors import InvalidArgument, NotHolder, TooLarge
-from tauraft.facade.hold_renewals import MAX_TOGETHER
+from tauraft.facade.hold_tracking.hold_renewals import MAX_TOGETHER
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import MAX_RENEWED, Acquire, Break, Release, Renew, RenewAll
 from tests.primitives.harness import Harness

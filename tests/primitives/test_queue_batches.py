@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tauraft.fsm import Message
-from tauraft.machine import Registry
 from tauraft.protocol.system import Transaction
+from tauraft.server.state_machine import Registry
 from tauraft.testing.fsm_player import Player, Send
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import Enqueue

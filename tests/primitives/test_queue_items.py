@@ -161,7 +161,7 @@ async def test_the_same_calls_can_be_awaited():
 
 def test_below_level_3_each_call_names_the_level_and_a_refused_snooze_keeps_the_claim(monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("tauraft.machine.levels.NEWEST", 2)
+        patch.setattr("tauraft.server.state_machine.levels.NEWEST", 2)
         cluster = SimulatedCluster(replicas=1).__enter__()
     with ExitStack() as stack:
         stack.push(cluster)

@@ -11,9 +11,9 @@ import pytest
 
 from tauraft import errors
 from tauraft.fsm.tables import Table
-from tauraft.machine.change_log import RevisionChanges
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Transaction
+from tauraft.server.state_machine.change_log import RevisionChanges
 from tauraft.types import QueueStats
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue

@@ -129,7 +129,7 @@ def test_queues_with_items_stay_in_the_metrics_among_many_empty_ones():
 
 
 def test_a_failing_job_stays_in_the_metrics_among_many_others(monkeypatch):
-    monkeypatch.setattr("tauraft.machine.runner.MAX_MEASUREMENTS", 4)
+    monkeypatch.setattr("tauraft.server.state_machine.runner.MAX_MEASUREMENTS", 4)
     replica = Harness(Cron)
     for job in ("a", "b", "z"):
         declare(replica, job=job)

@@ -6,8 +6,8 @@ import pytest
 
 from tauraft.errors import SessionLost
 from tauraft.fsm.holds import PORTION
-from tauraft.machine import levels
-from tauraft.machine.sessions.session_runner import MAX_WAITS_ENDED
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.sessions.session_runner import MAX_WAITS_ENDED
 from tauraft_plugins.barriers.cyclics import CyclicBarriers
 from tauraft_plugins.barriers.doubles import DoubleBarriers
 from tauraft_plugins.elections.fsm import Elections

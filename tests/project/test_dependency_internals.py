@@ -19,8 +19,8 @@ import trio.testing
 from sortedcontainers import SortedDict
 
 from tauraft.engine.engine import Engine, SystemClock
-from tauraft.engine.lane import lane_here
-from tauraft.fsm import uncollected
+from tauraft.engine.fast_path import lane_here
+from tauraft.fsm.tables import uncollected
 from tauraft.testing import AsyncMemoryCluster, SimulatedCluster, running_code
 from tests.project.fresh_process import in_fresh_process
 
@@ -44,9 +44,9 @@ def test_two_members_replicate_without_the_lane(tmp_path: Path) -> None:
 import os
 from concurrent.futures import ThreadPoolExecutor
 import tauraft
-from tauraft.engine import lane
+from tauraft.engine import fast_path
 
-lane.begin = lambda: print("no lane")
+fast_path.begin = lambda: print("no lane")
 os.chdir({str(tmp_path)!r})
 os.environ["TAURAFT_STATE_DIR"] = os.getcwd()
 one, other = (tauraft.Cluster("/raft/test", data_dir=name, expect=2, preset="local") for name in "ab")

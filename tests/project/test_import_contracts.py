@@ -69,9 +69,13 @@ def test_packages_have_no_import_cycle_even_under_type_checking() -> None:
     # specifications import the types that plugins may provide.
     modules = graph.modules - {"tauraft", "tauraft.hookspecs"}
     packages = TopologicalSorter[str]()
+
+    def package_of(module: str) -> str:
+        return module.removeprefix("tauraft.").removeprefix("server.").removeprefix("util.").partition(".")[0]
+
     for module in modules:
-        imported = {other.split(".")[1] for other in graph.find_modules_directly_imported_by(module) & modules}
-        packages.add(module.split(".")[1], *imported - {module.split(".")[1]})
+        imported = set(map(package_of, graph.find_modules_directly_imported_by(module) & modules))
+        packages.add(package_of(module), *imported - {package_of(module)})
     order = list(packages.static_order())  # raises CycleError, which names the cycle
     assert order.index("core") < order.index("replica") < order.index("node")
 

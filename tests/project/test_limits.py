@@ -8,9 +8,9 @@ from tauraft import limits
 from tauraft.client.acknowledging import ACKNOWLEDGE_EVERY
 from tauraft.core.messages import Append, Entry, EntryKind, Member
 from tauraft.limits import WRAPPING_BYTES
-from tauraft.machine.batch import Item, encode_batch, pack_item
 from tauraft.protocol import Answer, AnswerKind, Events, Submit, encode
-from tauraft.replica import wire
+from tauraft.server.replica import wire
+from tauraft.server.state_machine.batch import Item, encode_batch, pack_item
 from tauraft.transport.frames import packed
 
 LARGEST = (1 << 63) - 1

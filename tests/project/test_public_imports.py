@@ -28,9 +28,9 @@ def test_the_bundled_primitives_import_only_public_names(folder: str) -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        "import tauraft.machine",
+        "import tauraft.server.state_machine",
         "from tauraft import engine",
-        "from tauraft.fsm.codec import names_of",
+        "from tauraft.fsm.codecs.codec import names_of",
         "from tauraft.holds import reminder_of",
         "from tauraft_primitives.kv.messages import Put",
         "def later():\n    from tauraft.records import transient",

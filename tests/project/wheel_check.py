@@ -27,9 +27,9 @@ NEED_AN_EXTRA = frozenset(
         "tauraft.console.application",
         "tauraft.console.frame",
         "tauraft.console.html",
-        "tauraft.http.api",
+        "tauraft.http.api.application",
         "tauraft.http.connections",
-        "tauraft.http.request_metrics",
+        "tauraft.http.api.request_metrics",
         "tauraft.http.server",
         "tauraft.http.unsent",
     }
@@ -43,7 +43,7 @@ def import_everything() -> int:
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}.")
         if not module.name.endswith("__main__")
         and module.name not in LOADED_BY_PYTEST | NEED_AN_EXTRA
-        and not module.name.startswith("tauraft.mesh.")  # this whole package needs the libp2p extra
+        and not module.name.startswith("tauraft.server.mesh.")  # this whole package needs the libp2p extra
     ]
     for name in names:
         importlib.import_module(name)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hypothesis import given, strategies as st
 
-from tauraft.machine.sessions.store import Session, StoredAnswer
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
+from tauraft.server.state_machine.sessions.store import Session, StoredAnswer
 
 MESSAGES = st.lists(st.tuples(st.integers(1, 30), st.frozensets(st.integers(1, 29), max_size=6)), max_size=8)
 

@@ -34,16 +34,16 @@ import msgpack
 
 from tauraft.core.messages import Entry, EntryKind
 from tauraft.fsm import Command
-from tauraft.fsm.payloads import decode_answer
+from tauraft.fsm.codecs.payloads import decode_answer
 from tauraft.keys import Rank
-from tauraft.machine import Outcome, SessionEvent, levels
-from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Batch, Item, decode_batch, pack_item
-from tauraft.machine.registry import load_plugins
-from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, system
 from tauraft.protocol.delegation import CloseFor, KeepAliveFor, OpenFor, RunFor
 from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Retire, SetWall, Tick, Transaction, Withdraw
+from tauraft.server.state_machine import Outcome, SessionEvent, levels
+from tauraft.server.state_machine.apply import Machine
+from tauraft.server.state_machine.batch import Batch, Item, decode_batch, pack_item
+from tauraft.server.state_machine.registry import load_plugins
+from tauraft.util.names import SYSTEM
 from tauraft_primitives.kv.messages import Delete, Put
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues import messages as queues

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tauraft.limits import MAX_OUTSTANDING
-from tauraft.machine import ABANDONED
-from tauraft.machine.batch import Item
 from tauraft.protocol import AnswerKind, system
 from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
+from tauraft.server.state_machine import ABANDONED
+from tauraft.server.state_machine.batch import Item
 from tauraft_integrations import windows, znodes
 from tauraft_primitives.cron import messages as cron
 from tauraft_primitives.kv.messages import Delete, Put, PutIf

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from tauraft import errors
 from tauraft.limits import SECOND_NS
-from tauraft.machine.batch import Item, decode_batch
-from tauraft.machine.divergence import SHARED
 from tauraft.protocol import system
+from tauraft.server.state_machine.batch import Item, decode_batch
+from tauraft.server.state_machine.divergence import SHARED
 from tauraft_integrations import znodes
 from tauraft_primitives.cron import messages as cron
 from tauraft_primitives.kv.messages import KV, Delete, Put

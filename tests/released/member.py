@@ -15,8 +15,8 @@ import acme_counter.fsm
 
 import tauraft
 import tauraft.storage.data_dir
-from tauraft.machine.levels import NEWEST
-from tauraft.replica.maintenance import migrator
+from tauraft.server.replica.maintenance import migrator
+from tauraft.server.state_machine.levels import NEWEST
 from tests.polling import wait_until
 from tests.released import (
     acme_orders,

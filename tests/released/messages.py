@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from dataclasses import fields
 
-from tauraft.machine.apply import Machine
-from tauraft.machine.registry import Registry, load_plugins
+from tauraft.server.state_machine.apply import Machine
+from tauraft.server.state_machine.registry import Registry, load_plugins
 
 
 def full_registry() -> Registry:

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tauraft import errors
-from tauraft.machine.batch import Receipt, decode_batch
-from tauraft.machine.upgrades.activation import DIFFERS
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.order import TOO_EARLY
+from tauraft.server.state_machine.batch import Receipt, decode_batch
+from tauraft.server.state_machine.upgrades.activation import DIFFERS
 from tests.released.entries import new_machine, play, read
 from tests.released.releases import DATA_IN_SOAK, LEVELS
 

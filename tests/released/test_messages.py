@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from tauraft.fsm import Command
-from tauraft.machine import Registry, levels
+from tauraft.server.state_machine import Registry, levels
 from tests.released.messages import fields_by_message, full_registry
 from tests.released.releases import LEVELS, PLACE
 

@@ -2,7 +2,7 @@
 
 Such a client may be strict: it rejects a response with an unknown field or enum value, or without a required field. So
 a request may only become more lenient, and a response must keep its shape. A new field of a response must be optional,
-and its route must accept ``details``, without which the server omits the field (``tauraft/http/details.py``).
+and its route must accept ``details``, without which the server omits the field (``tauraft/http/api/details.py``).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tauraft.http.contributions import endpoints_of
-from tauraft.http.openapi import describe
+from tauraft.http.api.contributions import endpoints_of
+from tauraft.http.api.openapi import describe
 from tests.released.recorded_openapi import recorded
 from tests.released.releases import LEVELS
 

@@ -21,8 +21,8 @@ from typing import Any
 
 import pytest
 
-from tauraft.machine.levels import NEWEST
 from tauraft.node.first_release import ARCHIVE
+from tauraft.server.state_machine.levels import NEWEST
 from tests.archives import extract
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
 from tests.polling import wait_until

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import trio
 
-from tauraft.administration import report
 from tauraft.core import Member
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import StoredBackup
 from tauraft.node.backups.claims import Claim
+from tauraft.server.administration import report
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft_primitives.kv.messages import Get, Put

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from tauraft.addresses import normal
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder
 from tauraft.node.backups.resuming import FolderChecks, MemberDisk
@@ -17,6 +16,7 @@ from tauraft.simulator.world import World
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.member_record import load_member
 from tauraft.storage.snapshot_store import SnapshotStore
+from tauraft.util.addresses import normal
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.pods import SERVICE, Pod
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import trio
 
-from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine.batch import decode_batch
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
+from tauraft.server.state_machine.batch import decode_batch
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import read_whole
 from tauraft.storage.memory_file_system import MemoryFileSystem

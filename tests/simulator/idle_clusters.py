@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import trio
 
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tauraft.simulator.world import SimulatedNode, World
 
 

@@ -8,7 +8,7 @@ from functools import cache
 from types import ModuleType
 from typing import Any, Final
 
-from tests.released.releases import ROOT
+from tests.released.releases import ROOT, with_current_imports
 
 COMMIT: Final = "c158fea"
 PACKAGE: Final = "tauraft_0_4_0_formation"
@@ -22,6 +22,6 @@ def released_formation() -> Any:
         command = ["git", "-C", str(ROOT), "show", f"{COMMIT}:tauraft/formation/{name}.py"]
         source = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         module = sys.modules[f"{PACKAGE}.{name}"] = ModuleType(f"{PACKAGE}.{name}")
-        exec(source.replace("from tauraft.formation", f"from {PACKAGE}"), vars(module))
+        exec(with_current_imports(source).replace("from tauraft.formation", f"from {PACKAGE}"), vars(module))
         setattr(package, name, module)
     return package

@@ -15,14 +15,11 @@ from typing import Any, cast
 import pytest
 import trio
 
-from tauraft.administration import report
-from tauraft.administration.measurements import measurements
 from tauraft.core import Member
-from tauraft.doctor.findings import _of_warnings
 from tauraft.errors import TauraftError
+from tauraft.facade.doctor.findings import _of_warnings
 from tauraft.formation import BackupVerdict
 from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
-from tauraft.machine import Machine, load_plugins
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign, StoredBackup
 from tauraft.node.backups.claims import Claim, FolderView, bids
@@ -31,7 +28,10 @@ from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
 from tauraft.node.backups.ownership import Standing
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.storage import StorageProblem
-from tauraft.replica import run_at_once
+from tauraft.server.administration import report
+from tauraft.server.administration.measurements import measurements
+from tauraft.server.replica import run_at_once
+from tauraft.server.state_machine import Machine, load_plugins
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft_primitives.kv.messages import Put

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import trio
 
-from tauraft.client.connector import Connector, LinkFailed, LocalDialer
+from tauraft.client.links.connector import Connector, LinkFailed, LocalDialer
 from tauraft.errors import MemberExists
 from tauraft.protocol import Hello, Link, LinkUser
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world

@@ -11,13 +11,13 @@ from random import Random
 import pytest
 import trio
 
-from tauraft.administration.membership import STOPPING_S
 from tauraft.client.departure import LEAVE_TIMEOUT_S, LONGEST_LEAVE_S, depart
 from tauraft.core import Member, MembershipChange, Step, StepKind
 from tauraft.errors import Refused
 from tauraft.limits import MIB
-from tauraft.machine import MemoryRow
 from tauraft.protocol import Hello
+from tauraft.server.administration.members.membership import STOPPING_S
+from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 

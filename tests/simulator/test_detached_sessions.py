@@ -14,7 +14,7 @@ import trio
 
 from tauraft import errors
 from tauraft.fsm import Command
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.delegation import SESSION_GONE, WAIT_TIMED_OUT, KeepAliveFor, OpenFor, RunFor

@@ -12,13 +12,13 @@ import pytest
 import trio
 
 from tauraft import errors
-from tauraft.client.detour import Detour
+from tauraft.client.links.detour import Detour
 from tauraft.facade.cluster import AsyncClient
 from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response
 from tauraft.protocol.calls import ACT_FOR_NODE, HOST_SESSIONS, RELAY_CALLS
-from tauraft.service import command_service
-from tauraft.service.relay.calls import answer_relay_call
+from tauraft.server.service import command_service
+from tauraft.server.service.relay.calls import answer_relay_call
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.programs import Program

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from tauraft.client.watch import State
-from tauraft.service.connections import StreamConnection
-from tauraft.service.relay.route import RelayRoute
+from tauraft.server.service.connections import StreamConnection
+from tauraft.server.service.relay.route import RelayRoute
 from tauraft.simulator.world import run_world
 from tauraft_primitives.counters.messages import Add, Count
 from tauraft_primitives.kv.messages import Delete, Get, Put

@@ -13,8 +13,8 @@ import trio
 from tauraft.fsm import FSM, Context, applies
 from tauraft.node import downtime
 from tauraft.node.downtime import Downtime
-from tauraft.replica.applying import Applying
-from tauraft.replica.proposing.proposer import Proposer
+from tauraft.server.replica.applying import Applying
+from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.simulator.world import World
 from tauraft.storage.file_system import read_whole
 from tauraft_primitives.kv.messages import Get, Put

@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from tauraft.errors import DataDirectoryError
-from tauraft.machine import levels
 from tauraft.node.backups.catalog import SIGN_FILE, complete_backups
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder
 from tauraft.node.formation_records import FolderRecord, LogEnd
+from tauraft.server.state_machine import levels
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tests.simulator.chaos.drills import copy_of

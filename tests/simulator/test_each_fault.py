@@ -125,7 +125,7 @@ async def test_a_snapshot_installed_under_load_survives_kills_half_way(
 ) -> None:
     """A returning follower receives a snapshot under write load, and crashes or loses power during the transfer."""
     monkeypatch.setattr(
-        "tauraft.replica.snapshots.retention.KEPT_LOG_BYTES", 0
+        "tauraft.server.replica.snapshots.retention.KEPT_LOG_BYTES", 0
     )  # the retained log is then limited to twice the snapshot's size
     # Shrink the leader's log cache too. Otherwise the follower would catch up from it without a snapshot.
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 3)

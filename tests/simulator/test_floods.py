@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from tauraft.commands import Put
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.limits import MIB, SECOND_NS
-from tauraft.replica.proposing import proposals
-from tauraft.service import pending_commands
+from tauraft.server.replica.proposing import proposals
+from tauraft.server.service import pending_commands
 from tauraft.testing import SimulatedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]

@@ -7,16 +7,16 @@ from collections.abc import Callable, Sequence
 import pytest
 import trio
 
-from tauraft.administration import report
 from tauraft.core import Member, MembershipChange, Step, StepKind
 from tauraft.fsm import Context
-from tauraft.machine import levels
 from tauraft.protocol.system import Activate, Retire
-from tauraft.replica import Replica, wire
-from tauraft.replica.health.frames import Report, View
-from tauraft.replica.health.states import HEALTHY
-from tauraft.replica.maintenance.offers import DEAD_LEARNER_NS
-from tauraft.replica.maintenance.old_versions import OldVersions
+from tauraft.server.administration import report
+from tauraft.server.replica import Replica, wire
+from tauraft.server.replica.health.frames import Report, View
+from tauraft.server.replica.health.states import HEALTHY
+from tauraft.server.replica.maintenance.offers import DEAD_LEARNER_NS
+from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import Manifest, SnapshotStore
 from tests.simulator.helpers import make_full, make_room
@@ -226,7 +226,9 @@ async def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next
     node.newest_level = levels.KEEPS_SCHEMAS
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(OldVersions, "_update", lambda self: None)
-        earlier_release.setattr("tauraft.replica.snapshots.retention.LogRetention.compact_to", lambda *arguments: 0)
+        earlier_release.setattr(
+            "tauraft.server.replica.snapshots.retention.LogRetention.compact_to", lambda *arguments: 0
+        )
         await start_with_a_row(world)
         await upgrade(world, [node])
         await world.wait_until(lambda: version_of(node) == 2)

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from tauraft.commands import Put
-from tauraft.replica import HealthState, Replica, wire
-from tauraft.replica.idle.coalescer import BriefHeartbeat, Coalescer
-from tauraft.replica.idle.quiescence import RECHECK_NS
+from tauraft.server.replica import HealthState, Replica, wire
+from tauraft.server.replica.idle.coalescer import BriefHeartbeat, Coalescer
+from tauraft.server.replica.idle.quiescence import RECHECK_NS
 from tauraft.simulator.world import TIMING, SimulatedClient, SimulatedNode, World, run_world
 from tauraft.transport.memory import MemoryChannel
 from tauraft_primitives.kv.messages import Get

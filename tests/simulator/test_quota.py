@@ -12,15 +12,15 @@ import trio
 
 import tauraft
 from tauraft.core import Member, MembershipChange, Step, StepKind
-from tauraft.doctor.quota import quota_findings
+from tauraft.facade.doctor.quota import quota_findings
 from tauraft.limits import KIB, MIB
-from tauraft.machine import MemoryRow
-from tauraft.replica.maintenance.quota_keeper import PROCESS_BYTES, capacity_bytes
+from tauraft.server.replica.maintenance.quota_keeper import PROCESS_BYTES, capacity_bytes
+from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.world import World
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage
 from tauraft_primitives.locks.messages import Break
-from tests.machine.quota_plugin import Hold, Things
+from tests.server.state_machine.quota_plugin import Hold, Things
 
 
 def memory_for(capacity_mib: int, namespaces: int = 1) -> MemoryRow:
@@ -138,7 +138,7 @@ def test_a_learner_lowers_the_quota_only_if_it_can_hold_the_state() -> None:
 @pytest.mark.slow
 def test_an_upgraded_cluster_only_warns_until_an_operator_sets_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("tauraft.machine.levels.NEWEST", 2)
+        patch.setattr("tauraft.server.state_machine.levels.NEWEST", 2)
         cluster = SimulatedCluster(replicas=1).__enter__()
     with ExitStack() as stack:
         stack.push(cluster)

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from tauraft.administration.surroundings import Surroundings
 from tauraft.errors import InvalidArgument, Refused
-from tauraft.replica import Replica
+from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.replica import Replica
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import Nemesis

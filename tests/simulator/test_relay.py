@@ -14,13 +14,13 @@ import trio
 
 from tauraft import errors
 from tauraft.fsm import Command
-from tauraft.fsm.caller_types import types_of
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.caller_types import types_of
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response
 from tauraft.protocol.calls import HOST_SESSIONS, SET_PRESENCE
-from tauraft.service import command_service
-from tauraft.service.relay.calls import answer_relay_call
+from tauraft.server.service import command_service
+from tauraft.server.service.relay.calls import answer_relay_call
 from tauraft.simulator.host_socket import serve_socket
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.testing import SimulatedCluster

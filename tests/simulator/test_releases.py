@@ -13,7 +13,7 @@ import trio
 
 from tauraft.errors import InvalidCommand, PluginMissing, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Transaction
 from tauraft.simulator.world import World
 from tests.primitives.harness import Harness

@@ -10,7 +10,7 @@ import trio
 
 from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.node.namespace import Namespace
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, play
 

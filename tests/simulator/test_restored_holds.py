@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from tauraft import errors
-from tauraft.administration import report
 from tauraft.facade.cluster import AsyncClient
-from tauraft.machine import levels
+from tauraft.server.administration import report
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import World, run_world
 from tauraft_primitives.kv.messages import PutIf
 from tests.simulator.chaos.programs import Program

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from tauraft.addresses import normal
 from tauraft.client.departure import LEAVE_TIMEOUT_S
 from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.limits import STANDBYS_TIMEOUT_S
@@ -16,6 +15,7 @@ from tauraft.node.backups.claims import Claim
 from tauraft.node.backups.folder import SILENCE_S
 from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.simulator.world import World
+from tauraft.util.addresses import normal
 from tests.simulator.chaos.pods import SERVICE, assembling_pods
 from tests.simulator.deployment import Deployment, clusters_of
 

@@ -8,11 +8,11 @@ import trio
 from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import FSM, Context, Index, Table, answers, applies, migrates
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Transaction
-from tauraft.replica import HealthState, ObservedHealth
-from tauraft.replica.maintenance import migrator
-from tauraft.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica import HealthState, ObservedHealth
+from tauraft.server.replica.maintenance import migrator
+from tauraft.server.replica.maintenance.old_versions import OldVersions
 from tauraft.testing import SimulatedCluster, UpgradeFailed
 
 NAME, ROWS = "test.sums", 8
@@ -79,8 +79,8 @@ class FailsAtARow(First, version=2):
 
 @pytest.fixture(autouse=True)
 def _long_migrations(monkeypatch):
-    monkeypatch.setattr("tauraft.machine.upgrades.successor.PORTION_ROWS", 1)
-    monkeypatch.setattr("tauraft.machine.upgrades.activation.BETWEEN_PORTIONS_NS", 500_000_000)
+    monkeypatch.setattr("tauraft.server.state_machine.upgrades.successor.PORTION_ROWS", 1)
+    monkeypatch.setattr("tauraft.server.state_machine.upgrades.activation.BETWEEN_PORTIONS_NS", 500_000_000)
     monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)  # Restarts must replay the log.
 
 
@@ -136,7 +136,7 @@ def check_rollback(cluster, total=ROWS):
 @pytest.fixture
 def with_learner(monkeypatch):
     """A cluster of a voter and a learner, with their numbers."""
-    monkeypatch.setattr("tauraft.replica.maintenance.offers.DEAD_LEARNER_NS", 5_000_000_000)
+    monkeypatch.setattr("tauraft.server.replica.maintenance.offers.DEAD_LEARNER_NS", 5_000_000_000)
     with filled(2) as cluster:
         cluster.world.max_voters, voter = 1, cluster.leader
 
@@ -315,9 +315,9 @@ def test_a_member_that_is_rolled_back_too_late_recovers_with_the_new_package():
 
 @pytest.mark.slow
 def test_a_member_that_loads_a_large_snapshot_does_not_end_the_migration(monkeypatch):
-    monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", 0)
+    monkeypatch.setattr("tauraft.server.replica.snapshots.rows.LARGE_BYTES", 0)
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 1)
-    monkeypatch.setattr("tauraft.machine.upgrades.activation.BETWEEN_PORTIONS_NS", 1_500_000_000)
+    monkeypatch.setattr("tauraft.server.state_machine.upgrades.activation.BETWEEN_PORTIONS_NS", 1_500_000_000)
     with filled(3) as cluster:
         for number in range(3):
             install(cluster, First, Second, number=number)

@@ -16,7 +16,7 @@ from itertools import count, groupby
 
 import pytest
 
-from tauraft.replica.maintenance.periodic import Upkeep
+from tauraft.server.replica.maintenance.periodic import Upkeep
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.batches import quickly
 from tests.simulator.chaos.forced import script

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tauraft.errors import TauraftError
-from tauraft.replica.health.slow_leader import FOLLOWS_LEADERSHIP, FRESH_NS, NO_FAST_MAJORITY
+from tauraft.server.replica.health.slow_leader import FOLLOWS_LEADERSHIP, FRESH_NS, NO_FAST_MAJORITY
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.locks.messages import Acquire

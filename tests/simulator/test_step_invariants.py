@@ -10,10 +10,10 @@ from tauraft.core import Raft
 from tauraft.core.roles import leader
 from tauraft.fsm.tables import FrozenView
 from tauraft.fsm.turns import GivenInTurn
-from tauraft.machine import Machine
-from tauraft.machine.notifications import Notifications
-from tauraft.machine.sessions.store import Sessions
-from tauraft.replica import Replica, opening
+from tauraft.server.replica import Replica, opening
+from tauraft.server.state_machine import Machine
+from tauraft.server.state_machine.notifications import Notifications
+from tauraft.server.state_machine.sessions.store import Sessions
 from tauraft.simulator.world import SeedFailed, run_world
 from tauraft.storage.file_system import read_whole
 from tauraft.storage.memory_file_system import MemoryFileSystem

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from tauraft.errors import PluginMissing
-from tauraft.machine import Verdict
-from tauraft.machine.divergence import pack_parts
-from tauraft.names import SYSTEM
+from tauraft.server.state_machine import Verdict
+from tauraft.server.state_machine.divergence import pack_parts
 from tauraft.simulator.agreement import Agreement
+from tauraft.util.names import SYSTEM
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.edits.bookings import NAME, Book, Code, bookings
 from tests.simulator.plugin_upgrades import NAME as ADDED, TallyV1

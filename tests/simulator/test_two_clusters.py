@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tauraft.administration.measurements import measurements
 from tauraft.errors import TauraftError
+from tauraft.server.administration.measurements import measurements
 from tauraft_primitives.cron.messages import Declare, GetJob
 from tauraft_primitives.cron.specs import read_spec
 from tests.async_tests import Simulation

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from tauraft.administration import report
 from tauraft.errors import Refused
-from tauraft.machine import levels
+from tauraft.server.administration import report
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tests.simulator.chaos.tally import RELEASES, Add
 

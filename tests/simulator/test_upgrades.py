@@ -9,11 +9,11 @@ from itertools import count, pairwise
 import pytest
 import trio
 
-from tauraft.administration import report
 from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.errors import InvalidCommand, PluginMissing, Refused, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table
-from tauraft.replica import name_of
+from tauraft.server.administration import report
+from tauraft.server.replica import name_of
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.plugin_upgrades import (

@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 
 from tauraft.errors import Unavailable
-from tauraft.replica.proposing.deferred_sends import UNATTENDED_NS, WITHHELD_NS
+from tauraft.server.replica.proposing.deferred_sends import UNATTENDED_NS, WITHHELD_NS
 from tauraft.testing import SimulatedCluster
 from tests.simulator.counted_operations import ONE_WAY_S, getting, make_links_alike, putting
 

@@ -17,20 +17,20 @@ from typing import Any
 import trio
 
 from tauraft import hookimpl
-from tauraft.client.connector import Connector
+from tauraft.client.links.connector import Connector
 from tauraft.client.session import Session, State
 from tauraft.config import cluster_options
 from tauraft.discovery.discovery import Found
 from tauraft.errors import Shutdown, TauraftError
 from tauraft.fsm import Command, Query
-from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine.registry import load_plugins
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.node.host import NodeHost
 from tauraft.node.namespace import Namespace
 from tauraft.node.new_cluster import read_archive
 from tauraft.protocol import Hello
-from tauraft.replica.reads import confirm_read
-from tauraft.replica.replica_config import NoEngine
+from tauraft.server.replica.reads import confirm_read
+from tauraft.server.replica.replica_config import NoEngine
+from tauraft.server.state_machine.registry import load_plugins
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.storage.data_dir import ARCHIVE_FILE

@@ -86,7 +86,7 @@ def test_on_macos_no_lock_is_taken_and_no_process_is_declared_dead(path: str, mo
     ended.close()
     assert has_ended(path, ended.name)
     monkeypatch.setattr(sys, "platform", "darwin")
-    monkeypatch.setattr("tauraft.forks.in_child", lambda function: None)
+    monkeypatch.setattr("tauraft.util.forks.in_child", lambda function: None)
     on_macos = runpy.run_path(presence.__file__)
     assert on_macos["Presence"](path, Random(2)).name == ""
     assert not on_macos["has_ended"](path, ended.name)

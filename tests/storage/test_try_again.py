@@ -14,7 +14,7 @@ import pytest
 
 from tauraft.core.log import RaftLog
 from tauraft.core.messages import Entry, EntryKind, Membership, SnapshotMeta
-from tauraft.replica.stored_log import StoredLog
+from tauraft.server.replica.stored_log import StoredLog
 from tauraft.storage.file_system import File, RealFileSystem
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.segment_log import SegmentLog

@@ -4,13 +4,13 @@ import pytest
 
 from tauraft.fsm import FSM
 from tauraft.testing import SimulatedCluster, UpgradeFailed
-from tests.machine.upgrades.desks import NAME, Count, Fill, First, Second, Take, Write
+from tests.server.state_machine.upgrades.desks import NAME, Count, Fill, First, Second, Take, Write
 
 
 @pytest.fixture
 def cluster(monkeypatch):
     """A cluster whose plugin has just been paused for about a second."""
-    monkeypatch.setattr("tauraft.machine.upgrades.activation.BETWEEN_PORTIONS_NS", 200_000_000)
+    monkeypatch.setattr("tauraft.server.state_machine.upgrades.activation.BETWEEN_PORTIONS_NS", 200_000_000)
     with SimulatedCluster(plugins=[First], replicas=1) as cluster:
         cluster.client().submit(Fill(2_000))
         cluster.kill(0)

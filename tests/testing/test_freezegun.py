@@ -18,8 +18,8 @@ with freezegun.freeze_time("2020-01-01"):
     stand_ins = [frozen_date, frozen_datetime]  # freezegun does not look into a list when it restores the classes
 
 from datetime import UTC, date, datetime
-from tauraft.fsm.codec import codec_of
-from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.codecs.codec import codec_of
+from tauraft.fsm.codecs.resolve import schema_of
 
 for value, stand_in in zip([date(2021, 2, 3), datetime(2021, 2, 3, tzinfo=UTC)], stand_ins):
     assert stand_in is not type(value)

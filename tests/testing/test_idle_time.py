@@ -14,11 +14,11 @@ import trio
 
 from tauraft import LockLost, QueueEmpty, SessionLost
 from tauraft.fsm import FSM, Context, Table, applies
-from tauraft.names import SYSTEM
 from tauraft.protocol.operators import RevokeSession
 from tauraft.testing import MemoryCluster, running_code
 from tauraft.testing.idle_time import _has_unknown_deadline
 from tauraft.testing.stepped_engine import SteppedEngine
+from tauraft.util.names import SYSTEM
 from tauraft_primitives.locks.messages import Acquire
 
 DAY = 86_400

@@ -8,14 +8,14 @@ from itertools import count
 import pytest
 import trio
 
-from tauraft.administration.measurements import measurements
 from tauraft.fsm import Index, Table, migrates
-from tauraft.machine.upgrades import activation
-from tauraft.machine.upgrades.rows import STALLING_ROWS
+from tauraft.server.administration.measurements import measurements
+from tauraft.server.state_machine.upgrades import activation
+from tauraft.server.state_machine.upgrades.rows import STALLING_ROWS
 from tauraft.testing import FSMViolation, MemoryCluster, SimulatedCluster, check_fsm, fsm_check
 from tauraft.testing.fsm_player import Player
 from tests.docs.pages import ROOT
-from tests.machine.upgrades.desks import NAME, Count, Fill, First, Second, Take, Write
+from tests.server.state_machine.upgrades.desks import NAME, Count, Fill, First, Second, Take, Write
 
 SEEN = []
 NUMBERS = count()

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tauraft.addresses import as_seen, normal, reachable
+from tauraft.util.addresses import as_seen, normal, reachable
 
 INTERFACES = ["127.0.0.1", "::1", "10.0.0.5", "172.17.0.1", "fd00::5"]
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 import trio
 
-from tauraft.engine.lane import begin
+from tauraft.engine.fast_path import begin
 from tests.counting import Counter, budget
 from tests.transport.carriers import linked
 

@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from tauraft import recent_map
 from tauraft.transport.libp2p.address_book import AddressBook
 from tauraft.transport.libp2p.transport import Libp2pTransport
 from tauraft.transport.transport import PeerUnreachable
+from tauraft.util import recent_map
 from tests.transport.harnesses import private_key
 
 

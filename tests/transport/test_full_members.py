@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tauraft.addresses import split_address
 from tauraft.client.evidence import Greetings
 from tauraft.testing.transport_suite import NAMESPACE, echo
 from tauraft.transport import local_socket, sockets
 from tauraft.transport.libp2p import muxer
 from tauraft.transport.transport import LimitReached
+from tauraft.util.addresses import split_address
 from tests.transport.harnesses import Libp2pHarness
 from tests.transport.local_server import NAMESPACE as LOCAL_NAMESPACE, served
 from tests.transport.probes import KEY, answers, descriptors

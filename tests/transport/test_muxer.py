@@ -13,7 +13,6 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.addresses import split_address
 from tauraft.testing.transport_suite import NAMESPACE, Pair, RecordingSink, echo, receive_count, start_pair
 from tauraft.transport.libp2p import agreement, muxer
 from tauraft.transport.libp2p.agreement import muxer_of
@@ -21,6 +20,7 @@ from tauraft.transport.libp2p.handshake import Noise
 from tauraft.transport.libp2p.negotiation import is_accepted, propose
 from tauraft.transport.secure_frames import BrokenRecord, KeyRing, mix
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed
+from tauraft.util.addresses import split_address
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness, private_key
 

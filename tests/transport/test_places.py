@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import trio
 
-from tauraft.addresses import split_address
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo
 from tauraft.transport.libp2p import carrier, muxer
@@ -22,6 +21,7 @@ from tauraft.transport.peer_log import LINES_A_MINUTE
 from tauraft.transport.secure_frames import KeyRing
 from tauraft.transport.sockets import accept_each, is_among_the_last
 from tauraft.transport.transport import PeerUnreachable, Transport
+from tauraft.util.addresses import split_address
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
 from tests.transport.local_server import NAMESPACE as LOCAL_NAMESPACE, served

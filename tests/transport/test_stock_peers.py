@@ -14,13 +14,13 @@ from libp2p.security.noise.messages import NoiseExtensions, NoiseHandshakePayloa
 from libp2p.security.noise.transport import PROTOCOL_ID, Transport
 from multiaddr import Multiaddr
 
-from tauraft.addresses import split_address
 from tauraft.testing.transport_suite import NAMESPACE
 from tauraft.transport.libp2p.handshake import NOISE, Noise
 from tauraft.transport.libp2p.handshake_payload import make_payload
 from tauraft.transport.libp2p.identity import peer_id_of
 from tauraft.transport.libp2p.negotiation import read_exactly
 from tauraft.transport.transport import PeerUnreachable
+from tauraft.util.addresses import split_address
 from tests.polling import until
 from tests.transport.handshakes import MUXERS, OTHER_SEED, SEED, both
 from tests.transport.harnesses import Libp2pHarness

@@ -18,7 +18,6 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.addresses import split_address
 from tauraft.errors import WrongKey
 from tauraft.limits import MAX_UNAUTHENTICATED, UNAUTHENTICATED_BYTES, UNAUTHENTICATED_STREAMS
 from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, receive_count
@@ -37,6 +36,7 @@ from tauraft.transport.transport import (
     StreamOverloaded,
     Transport,
 )
+from tauraft.util.addresses import split_address
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness, private_key
 from tests.transport.probes import KEY, answers, carriers_of, descriptors

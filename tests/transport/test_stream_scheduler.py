@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 import trio.testing
 
-from tauraft.transport.libp2p.stream_scheduler import TASKS_AT_ONCE, StreamScheduler
+from tauraft.transport.libp2p.muxer import TASKS_AT_ONCE, StreamScheduler
 
 
 async def test_turns_alternates_between_connections_and_runs_few_tasks_per_pass() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from tauraft.client.connector import Connector, StreamDialer
+from tauraft.client.links.connector import Connector, StreamDialer
 from tauraft.client.watch import Subscription, WatchRequest, decode_arrived
 from tauraft.engine.bridge import Completions, Feed
 from tauraft.handle import Frame, State

@@ -15,13 +15,13 @@ import trio
 import trio.testing
 
 from tauraft.fsm import FSM, Command, Context, Table, applies
-from tauraft.fsm.codec import compile_codec
-from tauraft.machine.batch import Item
+from tauraft.fsm.codecs.codec import compile_codec
 from tauraft.protocol import Credit, Events, ToClient, Unwatch, Watch, WatchStart, decode_records, system
-from tauraft.service import watch_service
-from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService
+from tauraft.server.service import watch_service
+from tauraft.server.service.watch_service import TOLD_AT_ONCE, WatchService
+from tauraft.server.state_machine.batch import Item
 from tests.counting import budget, lines_of
-from tests.service.machine_replica import MachineReplica
+from tests.server.service.machine_replica import MachineReplica
 from tests.watch.board import BOARD, NOTES, Board, Clear, Pin, PinMany
 
 KEYS = compile_codec(str, BOARD)

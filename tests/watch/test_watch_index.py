@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tauraft.service.watch_index import KeyRange, WatchIndex
-from tests.service.leaks import count_objects
+from tauraft.server.service.watch_index import KeyRange, WatchIndex
+from tests.server.service.leaks import count_objects
 
 KEY_TYPES: dict[str, Callable[[Random], Any]] = {
     "int": lambda random: random.randrange(-30, 30),

@@ -23,13 +23,13 @@ from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.fsm import FSM, Context, Table, TableName
 from tauraft.handle import Frame, RowChange, State
 from tauraft.keys import Rank
-from tauraft.machine.apply import Machine
-from tauraft.machine.registry import Registry
 from tauraft.protocol import Events, Response, ToClient, Watch, Watching, WatchStart, encode_records
 from tauraft.protocol.system import Activate
-from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
+from tauraft.server.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
+from tauraft.server.state_machine.apply import Machine
+from tauraft.server.state_machine.registry import Registry
 from tests.async_tests import on_both_backends
-from tests.service.machine_replica import MachineHost, MachineReplica
+from tests.server.service.machine_replica import MachineHost, MachineReplica
 from tests.watch.board import BOARD, NOTES, AsyncBoard, Board, Clear, Note, Pin, PinMany
 
 NAMESPACE = "/raft/test"

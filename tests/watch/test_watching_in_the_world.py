@@ -15,7 +15,7 @@ from tauraft.client.watch import WINDOW_BYTES
 from tauraft.errors import TauraftError
 from tauraft.fsm.tables import ABSENT
 from tauraft.handle import Frame, RowChange, State
-from tauraft.machine.change_log import RevisionChanges
+from tauraft.server.state_machine.change_log import RevisionChanges
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tests.watch.board import Board, Clear, Note, Pin, PinMany
 from tests.watch.roamer import Roamer

@@ -56,7 +56,7 @@ def imitate() -> None:
     def restricted_import(name: str, globals: Any = None, *arguments: Any, **options: Any) -> Any:
         if globals and globals.get("__name__", "").startswith("tauraft"):
             if name in MISSING_MODULES:
-                raise ModuleNotFoundError(f"Windows has no module named {name!r}; see tauraft/system.py")
+                raise ModuleNotFoundError(f"Windows has no module named {name!r}; see tauraft/util/system.py")
             if name in views:
                 return views[name]
         return real_import(name, globals, *arguments, **options)

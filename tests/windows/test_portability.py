@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.system import CHECK_SIGNALS_S, InterruptibleLock
+from tauraft.util.system import CHECK_SIGNALS_S, InterruptibleLock
 from tests.project.fresh_process import SOURCES
 
 HERE = Path(__file__).parent

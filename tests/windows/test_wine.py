@@ -73,7 +73,7 @@ def test_windows_has_every_name_that_its_imitation_offers(windows: WindowsPython
 def test_the_clock_for_ttls_is_the_one_that_counts_sleep(windows: WindowsPython) -> None:
     code = """
 import time
-from tauraft.system import boottime_ns
+from tauraft.util.system import boottime_ns
 assert time.perf_counter_ns() <= boottime_ns() <= time.perf_counter_ns()
 print(time.get_clock_info("perf_counter").implementation)
 """

@@ -38,8 +38,8 @@ PATIENT: dict[str, Any] = {"session_ttl": 60, "timeout": 60}
 NOT_IMPORTED = (
     "tauraft.__main__",
     "tauraft.cli.under_lock",  # only imported on POSIX
-    "tauraft.sql.process",  # likewise
-    "tauraft.mesh.",  # needs py-libp2p
+    "tauraft.server.sql.process",  # likewise
+    "tauraft.server.mesh.",  # needs py-libp2p
     "tauraft.testing.pytest_plugin",  # pytest is slow to import, and test_wine.py uses this
 )
 

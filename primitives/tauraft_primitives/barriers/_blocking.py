@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.barriers.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.barriers.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handles for barriers: ``Gate``, ``Latch``, ``DoubleBarrier`` and ``CyclicBarrier``.
 
 Each wait is a single command that blocks in the cluster, and one commit wakes all waiters. A wait that ends early, by a

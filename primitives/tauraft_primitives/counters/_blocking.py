@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.counters.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.counters.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handles for counters and unique ids: ``Counter`` and ``Ids``.
 
 An id is never issued twice. ``next`` takes ids from a block that the handle has reserved, so most calls need no commit.

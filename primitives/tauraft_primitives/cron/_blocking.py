@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handle that manages the cluster's cron jobs and reads their history. ``runner.py`` runs the jobs' functions.
 
 The sync version, ``_blocking.py``, is generated from the async version.

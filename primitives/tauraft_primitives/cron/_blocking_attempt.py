@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.attempt by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.attempt by `python -m tauraft.util.twin`; change that file, not this one.
 """Calls the function of one cron run, tells it when to stop, and decides the run's outcome.
 
 Coroutine functions run as tasks, and plain functions in worker threads or child processes. They never run on the

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.callbacks by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.callbacks by `python -m tauraft.util.twin`; change that file, not this one.
 """Calls the ``on_failure`` callbacks of this process with the bad outcomes that the cluster hands to it.
 
 The cluster keeps an outcome until a process reports that it has called the callback. An outcome therefore reaches a

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.protocol by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.protocol by `python -m tauraft.util.twin`; change that file, not this one.
 """Begins and finishes this process's cron runs, with the newest commands that the cluster accepts.
 
 Below cluster level 4, those are ``Start`` and ``Finish``. Level 4 has ``Begin``, cancellations and a run's output. Level 5

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.repeats by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.repeats by `python -m tauraft.util.twin`; change that file, not this one.
 """Decides whether this process defers the repeat of a cron run, instead of beginning it.
 
 It does so if it may still have a result of the last attempt (SAFETY 88), or if the repeat could freeze a voter that the

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.runner by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.runner by `python -m tauraft.util.twin`; change that file, not this one.
 """Declares the jobs that were added with ``cluster.cron``, and asks the cluster for their ticks.
 
 Each cluster object has one ``Cron``. When the cluster object starts, ``Cron`` declares its jobs and registers

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.runs by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.runs by `python -m tauraft.util.twin`; change that file, not this one.
 """Begins the runs that the cluster has assigned to this process, and keeps track of them until they have ended.
 
 Before it calls a job's function, this process waits for the cluster to confirm ``Begin`` or ``Take``. Without that

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.cron.updating by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.cron.updating by `python -m tauraft.util.twin`; change that file, not this one.
 """Reads a job and changes some of its options, for both ``cluster.schedules`` and the HTTP routes.
 
 One ``Update`` usually suffices. If the state machine cannot merge the changes, its answer has the job's options, and the

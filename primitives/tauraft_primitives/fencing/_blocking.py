@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.fencing.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.fencing.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """Fenced commands, each of which is sent in one transaction with a check that a fencing token is still valid.
 
 A handle that only submits commands and queries accepts a ``Fenced`` in place of the cluster object:

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.groups.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.groups.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handles for group membership: ``Group`` and ``Membership``.
 
 A membership is a hold (``tauraft.holds``) and lasts as long as the session. If the session is lost, the member rejoins

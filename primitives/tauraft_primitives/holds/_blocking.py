@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.holds.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.holds.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """Re-exports ``tauraft.holds`` under its old name, for plugins that were written for tauraft 0.3 or earlier."""
 
 from tauraft.holds.blocking import (

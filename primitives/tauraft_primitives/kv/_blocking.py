@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.kv.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.kv.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handle for the key-value store: ``KV``.
 
 Keys are strings and values are bytes. A string passed as a value is stored as UTF-8. Arguments are validated before

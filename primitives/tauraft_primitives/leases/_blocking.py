@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.leases.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.leases.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handle for leases. Keys can be attached to a lease, and are deleted when it ends.
 
 A lease belongs to the cluster object's session. The engine renews it in the background, and marks it as lost locally

@@ -1,4 +1,4 @@
-# Generated from tauraft_primitives.rates.handle by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft_primitives.rates.handle by `python -m tauraft.util.twin`; change that file, not this one.
 """The handle for cluster-wide rate limits, which are token buckets.
 
 Buckets refill in cluster time, which never jumps and which stops while there is no quorum. A wait that is cancelled or

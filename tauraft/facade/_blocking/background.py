@@ -1,4 +1,4 @@
-# Generated from tauraft.facade.background by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft.facade.background by `python -m tauraft.util.twin`; change that file, not this one.
 """Starts and stops the background work of one cluster object (``tauraft.handle.BackgroundWork``).
 
 Any thread, and a signal handler, may start or close the cluster object or ask for background work. A lock could
@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeVar
 from tauraft import errors
 from tauraft.engine.failures import AsException
 from tauraft.handle import BackgroundWork, Holder, Tasks, despite_lost_holds
-from tauraft.logs import get_logger
+from tauraft.util.logs import get_logger
 
 W = TypeVar("W", bound=BackgroundWork)
 

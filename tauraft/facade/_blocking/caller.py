@@ -1,4 +1,4 @@
-# Generated from tauraft.facade.caller by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft.facade.caller by `python -m tauraft.util.twin`; change that file, not this one.
 """Sends a cluster object's calls to the engine and waits for the results.
 
 The async version waits in tasks, and the sync version waits in threads. ``CallerCore`` has the logic that they share:
@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
-from tauraft.engine import job_process
 from tauraft.engine.bridge import Pending, SignalState
+from tauraft.engine.processes import job_process
 from tauraft.facade import version_checks
 from tauraft.facade.caller_core import (
     CLOSE_TIMEOUT_S,
@@ -28,8 +28,8 @@ from tauraft.facade.caller_core import (
     unpacked,
 )
 from tauraft.fsm import Command, Query
-from tauraft.fsm.options import MessageOptions
-from tauraft.fsm.payloads import decode_answer
+from tauraft.fsm.codecs.payloads import decode_answer
+from tauraft.fsm.declarations.options import MessageOptions
 from tauraft.handle import Signal, Reminder
 from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
 

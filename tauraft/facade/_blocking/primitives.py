@@ -1,4 +1,4 @@
-# Generated from tauraft.facade.primitives by `python -m tauraft.twin`; change that file, not this one.
+# Generated from tauraft.facade.primitives by `python -m tauraft.util.twin`; change that file, not this one.
 """``Primitives``, the base class of ``Cluster`` and ``Client``, with everything that both offer.
 
 Such an object is a ``Holder`` (``tauraft.handle``): it submits commands, runs queries, tracks holds and runs
@@ -21,8 +21,8 @@ from typing import Any, Final, Literal, Never, Self, TypeVar, overload
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
-from tauraft.engine import job_process
 from tauraft.engine.bridge import Work, run_callback_in_thread
+from tauraft.engine.processes import job_process
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
@@ -31,7 +31,7 @@ from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
-from tauraft.fsm.misuse import misplaced_arguments
+from tauraft.fsm.declarations.misuse import misplaced_arguments
 from tauraft.handle import (
     BackgroundWork,
     Signal,
@@ -49,10 +49,10 @@ from tauraft.handle import (
     despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
-from tauraft.names import is_bundled
+from tauraft.protocol.sql_values import to_wire, unpack_rows
 from tauraft.protocol.system import Barrier
-from tauraft.sql.values import to_wire, unpack_rows
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
+from tauraft.util.names import is_bundled
 
 R = TypeVar("R")
 F = TypeVar("F", bound="Callable[[tauraft.Tick], Any]")

@@ -27,7 +27,7 @@ def served_keys(cluster: Any) -> tuple[Key, ...]:
         keys: tuple[Key, ...] = options.encryption_key if node is None else node.keys
         return keys
     if getattr(options, "join_token", None) is not None:
-        from tauraft.node.join_tokens import saved_keys
+        from tauraft.node.joining.join_tokens import saved_keys
 
         return () if node is None else saved_keys(node.data_dir)
     return (Key(Rank.MEMBER, user_key()),)

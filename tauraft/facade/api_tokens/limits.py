@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from tauraft.errors import Refused
 from tauraft.fsm import Command, Lookup, Message, Prefix, Query, TableName
-from tauraft.fsm.options import MessageOptions
-from tauraft.fsm.payloads import decode_own_part
+from tauraft.fsm.codecs.payloads import decode_own_part
+from tauraft.fsm.declarations.options import MessageOptions
 from tauraft.fsm.touches import EVERYTHING, touched_by, touched_by_watch
 from tauraft.limits import MAX_PART_DEPTH
 from tauraft.protocol.delegation import SECRET_PREFIX_BYTES

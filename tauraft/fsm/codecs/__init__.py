@@ -1,1 +1,1 @@
-"""The encoders and decoders of scalars, records and batches, from which ``codec`` and ``tables`` are built."""
+"""Turns annotations into schemas (``resolve``), and encodes and decodes values by them (``codec``)."""

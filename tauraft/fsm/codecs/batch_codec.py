@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 import msgpack
 
-from tauraft.fsm.codec import CodecError, ValueCodec, codec_of
+from tauraft.fsm.codecs.codec import CodecError, ValueCodec, codec_of
 from tauraft.fsm.codecs.record_codec import REQUIRED, packed_default, unconverted_classes
 from tauraft.fsm.packing import INT_MAX
 from tauraft.fsm.schema import HAS_CUSTOM, MAY_ALTER, RUNS_CODE, FixedTuple, Record, Schema

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 import msgpack
 
-from tauraft.fsm.codec import codec_of
+from tauraft.fsm.codecs.codec import codec_of
 from tauraft.fsm.codecs.record_codec import REQUIRED, packed_default, unconverted_classes
 from tauraft.fsm.packing import INT_MAX, INT_MIN
 from tauraft.fsm.schema import FixedTuple, OneOf, Record, Repeated, Scalar, Schema, Union

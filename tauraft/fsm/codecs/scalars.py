@@ -19,7 +19,7 @@ from collections.abc import Callable
 from datetime import UTC, time, timedelta
 from typing import Any, Final, TypeAlias
 
-from tauraft.fsm.dates import date, datetime
+from tauraft.fsm.codecs.dates import date, datetime
 from tauraft.fsm.packing import INT_MAX, INT_MIN, CodecError
 from tauraft.fsm.schema import Scalar
 from tauraft.fsm.wording import worded

@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Final, TypeAlias
 
-from tauraft.machine import BLIND_STEP, Machine
-from tauraft.names import SYSTEM
 from tauraft.records import dataclass
+from tauraft.server.state_machine import BLIND_STEP, Machine
+from tauraft.util.names import SYSTEM
 
 SIGN_FILE: Final = "alive.json"
 PROBE_FILE: Final = "probe"

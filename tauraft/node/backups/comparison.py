@@ -11,11 +11,11 @@ from typing import Final
 import trio
 
 from tauraft.limits import BACKUP_PIECE_BYTES
-from tauraft.machine import Machine, read_header
 from tauraft.node.backups import catalog
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.storage import BackupStorage, StorageProblem
 from tauraft.records import dataclass
+from tauraft.server.state_machine import Machine, read_header
 from tauraft.storage.backup_file import manifest_in_head
 from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from tauraft.machine import Machine
 from tauraft.node.backups.catalog import Sign, StoredBackup, all_backups, fingerprint_of
+from tauraft.server.state_machine import Machine
 
 LOSS_SHOWN_S: Final = 3_600.0  # a loss never ends by itself, so it is shown only long enough to raise an alert
 

@@ -11,12 +11,12 @@ from typing import Final
 
 import trio
 
-from tauraft.logs import get_logger
 from tauraft.node.backups.catalog import Sign
 from tauraft.node.backups.folder import POLL_S
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
 from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.node.formation_records import LogEnd
+from tauraft.util.logs import get_logger
 
 WATCH_S: Final = SIGN_EVERY_S + 2  # the writer's own requests lengthen its interval
 _log: Final = get_logger("tauraft.progress")  # the command line prints these lines

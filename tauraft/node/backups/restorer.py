@@ -23,8 +23,6 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.formation import BackupVerdict, Dissolved
 from tauraft.limits import SECOND_NS
-from tauraft.logs import get_logger
-from tauraft.machine import Machine, Registry, RunInWorker, choose_floor
 from tauraft.node import new_cluster
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Sign, StoredBackup
@@ -35,11 +33,13 @@ from tauraft.node.backups.storage import StorageProblem
 from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.node.restored_size import size_warnings
 from tauraft.records import dataclass
-from tauraft.replica import Clock, SnapshotMover
+from tauraft.server.replica import Clock, SnapshotMover
+from tauraft.server.state_machine import Machine, Registry, RunInWorker, choose_floor
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.file_system import open_private
 from tauraft.storage.log_store import LogStore, StorageError
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
+from tauraft.util.logs import get_logger
 
 FRESH_S: Final = 3.0  # how long a verdict holds after the poll that produced it
 ASKED_S: Final = 15.0  # how long a node counts as a founder after it has asked for a verdict

@@ -16,7 +16,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final
 
-from tauraft.engine.exit_loop import exit_loop, is_exiting
+from tauraft.node.backups.exit_loop import exit_loop, is_exiting
 from tauraft.node.backups.s3_session import S3Session
 
 SHORTEST_USE_S: Final = 5.0

@@ -19,14 +19,14 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
-from tauraft.backup_errors import advice_for, is_missing_bucket
-from tauraft.backup_url import shown_url, without_secrets
+from tauraft.config.backup_url import shown_url, without_secrets
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.node.backups.catalog import SIGN_FILE, Listing
 from tauraft.node.backups.connections import Connections
 from tauraft.storage.data_dir import encode_namespace
 from tauraft.storage.file_system import open_private
+from tauraft.util.backup_errors import advice_for, is_missing_bucket
 
 R = TypeVar("R")
 InLoop: TypeAlias = Callable[[Callable[[], Any]], Any]  # lets a worker thread call a function in the event loop

@@ -19,11 +19,8 @@ from typing import Final
 
 import trio
 
-from tauraft.administration.backups import ASK_AGAIN_S, Backups
 from tauraft.errors import TauraftError
 from tauraft.limits import BACKUP_PIECE_BYTES, FINAL_BACKUP_S, SECOND_NS
-from tauraft.logs import get_logger
-from tauraft.machine import read_header
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
 from tauraft.node.backups.claims import FolderView
@@ -32,11 +29,14 @@ from tauraft.node.backups.gaps import is_ahead
 from tauraft.node.backups.ownership import Standing, standing_in
 from tauraft.node.backups.storage import StorageProblem
 from tauraft.protocol.system import Tick
-from tauraft.replica import BackupReport, Replica, confirm_read
+from tauraft.server.administration.backups import ASK_AGAIN_S, Backups
+from tauraft.server.replica import BackupReport, Replica, confirm_read
+from tauraft.server.state_machine import read_header
 from tauraft.storage.backup_file import BackupSource
 from tauraft.storage.log_store import StorageError, StorageFull
 from tauraft.storage.memory_snapshot import MemorySnapshot
 from tauraft.storage.snapshot_store import SnapshotReader
+from tauraft.util.logs import get_logger
 
 SIGN_EVERY_S: Final = SILENCE_S / 3
 LOOK_AGAIN_S: Final = 2.0  # how often a member without a duty checks whether it has lost its leader

@@ -23,15 +23,15 @@ from typing import Final
 
 import trio
 
-from tauraft.addresses import is_name, split_address
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import TauraftError
 from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, PeerReport, Side, State, meet
-from tauraft.logs import get_logger
 from tauraft.protocol.system import Dissolve
-from tauraft.recent_map import RecentMap
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tauraft.transport.transport import PeerUnreachable, Transport
+from tauraft.util.addresses import is_name, split_address
+from tauraft.util.logs import get_logger
+from tauraft.util.recent_map import RecentMap
 
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 60.0  # a node may have a thousand namespaces that each poll a dead address

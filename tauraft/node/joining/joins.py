@@ -6,8 +6,6 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from tauraft.administration.administration import Administration
-from tauraft.administration.membership import IdentityInUse
 from tauraft.core import Member as RaftMember
 from tauraft.errors import TauraftError
 from tauraft.formation import (
@@ -19,17 +17,19 @@ from tauraft.formation import (
     MemberAddresses,
     NotLeader,
 )
-from tauraft.logs import get_logger
-from tauraft.machine import levels
-from tauraft.node import join_tokens
 from tauraft.node.formation_records import Records
-from tauraft.replica import (
+from tauraft.node.joining import join_tokens
+from tauraft.server.administration.administration import Administration
+from tauraft.server.administration.members.membership import IdentityInUse
+from tauraft.server.replica import (
     Replica,
     confirm_read,
 )
+from tauraft.server.state_machine import levels
 from tauraft.transport.transport import (
     Transport,
 )
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost

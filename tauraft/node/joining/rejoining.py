@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from tauraft.administration.administration import Administration
 from tauraft.discovery.discovery import Discoverer
 from tauraft.formation import Formation, KnownPeer
 from tauraft.node.joining.cluster_detector import ClusterDetector
 from tauraft.node.shutdown import ShutdownSequence
-from tauraft.replica import Replica, confirm_read
+from tauraft.server.administration.administration import Administration
+from tauraft.server.replica import Replica, confirm_read
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost

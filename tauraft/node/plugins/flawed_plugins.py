@@ -1,19 +1,19 @@
-"""Checks for plugins whose declarations would lose data (``tauraft.fsm.checking.flaws`` finds such declarations).
+"""Checks for plugins whose declarations would lose data (``tauraft.fsm.declarations.flaws`` finds such declarations).
 
 A flawed plugin version is refused, unless the cluster already runs it. In that case, only a warning is logged. To tell
 the two cases apart, the check first waits until the replica has caught up.
 
-A mistake (``tauraft.fsm.checking.mistakes``) is refused by the trial. A version can be active without having had that
+A mistake (``fsm.declarations.mistakes``) is refused by the trial. A version can be active without having had that
 check, so mistakes get a warning here.
 """
 
 from __future__ import annotations
 
 from tauraft.errors import InvalidOption
-from tauraft.fsm.checking.mistakes import mistakes_of
-from tauraft.logs import get_logger
-from tauraft.names import is_bundled
-from tauraft.replica import Replica, confirm_read
+from tauraft.fsm.declarations.mistakes import mistakes_of
+from tauraft.server.replica import Replica, confirm_read
+from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
 
 _log = get_logger("tauraft.plugins")
 

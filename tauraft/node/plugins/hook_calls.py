@@ -21,12 +21,10 @@ import trio
 from tauraft.engine.background import check_callback, close_connections, must_have_run
 from tauraft.engine.worker_threads import run_in_debuggable_thread
 from tauraft.errors import InvalidOption, Refused, TauraftError
+from tauraft.fsm.plugin_finder import described, each_plugin
 from tauraft.fsm.touches import Prefix, Touched
 from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample, TransportConfig
-from tauraft.host_faults import ShortageLog
 from tauraft.keys import Rank
-from tauraft.logs import get_logger
-from tauraft.names import is_plugin_name
 from tauraft.node.plugins.plugin_guards import (
     GuardedDiscoverer,
     GuardedLogStore,
@@ -34,11 +32,13 @@ from tauraft.node.plugins.plugin_guards import (
     blame_transport,
     missing_from_plugins,
 )
-from tauraft.plugin_finder import described, each_plugin
+from tauraft.util.host_faults import ShortageLog
+from tauraft.util.logs import get_logger
+from tauraft.util.names import is_plugin_name
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost
-    from tauraft.replica import Authority, Replica
+    from tauraft.server.replica import Authority, Replica
     from tauraft.storage.log_store import LogStore
 
 _Call: TypeAlias = tuple[str, str, Callable[[], list[Any]]]  # the plugin, the hook, and a function that calls it
@@ -295,7 +295,7 @@ class _Leadership:
 
 def samples(host: NamespaceHost, only: str | None = None) -> list[Sample]:
     """Return the node's current metrics. ``only`` restricts them to one namespace."""
-    from tauraft.administration.measurements import measurements
+    from tauraft.server.administration.measurements import measurements
 
     found = [
         Sample("tauraft_loop_lag_seconds", "gauge", host.engine.lag_s),

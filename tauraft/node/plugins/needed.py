@@ -16,10 +16,10 @@ import os
 from collections.abc import Iterable
 from typing import Final
 
-from tauraft.logs import get_logger
-from tauraft.machine import Registry
-from tauraft.names import is_bundled
+from tauraft.server.state_machine import Registry
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
+from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
 
 _FILE: Final = "plugins"
 _files: Final = RealFileSystem()

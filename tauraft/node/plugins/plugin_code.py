@@ -19,10 +19,10 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from tauraft.fsm import FSM
-from tauraft.fsm.hints import BUNDLED_MODULES
+from tauraft.fsm.declarations.hints import BUNDLED_MODULES
 from tauraft.fsm.methods import MessageMethod
-from tauraft.logs import get_logger
-from tauraft.machine import Registry
+from tauraft.server.state_machine import Registry
+from tauraft.util.logs import get_logger
 
 FORM: Final = 1  # raise this when the same code gets another fingerprint
 HASH_BYTES: Final = 6

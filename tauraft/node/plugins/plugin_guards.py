@@ -19,10 +19,10 @@ import trio
 
 from tauraft.discovery.discovery import Discoverer, Found
 from tauraft.errors import DataDirectoryError, InvalidOption, Shutdown, TauraftError
+from tauraft.fsm.plugin_finder import described
 from tauraft.limits import SECOND_NS
-from tauraft.logs import get_logger
-from tauraft.plugin_finder import described
 from tauraft.storage.log_store import StorageError, StorageFailed
+from tauraft.util.logs import get_logger
 
 LOG_EVERY_NS: Final = 60 * SECOND_NS  # the minimum time between two log lines for one plugin and hook
 FIRST_RETRY_S: Final = 0.5

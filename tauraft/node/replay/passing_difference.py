@@ -15,13 +15,13 @@ import trio
 
 from tauraft.core import Membership
 from tauraft.errors import PluginMissing
-from tauraft.logs import get_logger
-from tauraft.machine import Machine, Registry
 from tauraft.node.evidence_file import Evidence, whole_digest
 from tauraft.node.replay.stopped_log import StoppedLog
-from tauraft.replica import SnapshotMover
+from tauraft.server.replica import SnapshotMover
+from tauraft.server.state_machine import Machine, Registry
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord
+from tauraft.util.logs import get_logger
 
 _log: Final = get_logger("tauraft.plugins")
 

@@ -24,23 +24,31 @@ import trio
 from tauraft.config import ClusterOptions
 from tauraft.core import Entry, EntryKind, Membership
 from tauraft.errors import DataDirectoryError, InvalidArgument, PluginMissing
-from tauraft.fsm.codec import names_of
+from tauraft.fsm.codecs.codec import names_of
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.fsm.payloads import encode_message
-from tauraft.logs import get_logger
-from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
-from tauraft.names import SYSTEM, is_bundled
 from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
 from tauraft.node.replay.stopped_log import StoppedLog, continues_from, membership_after
 from tauraft.protocol.system import Activate, Resume, Retire
-from tauraft.replica import AVOID_REPLAYS, REPEAT_EDIT, SnapshotMover, entries_after
+from tauraft.server.replica import AVOID_REPLAYS, REPEAT_EDIT, SnapshotMover, entries_after
+from tauraft.server.state_machine import (
+    Item,
+    LenientRegistry,
+    Machine,
+    Registry,
+    decode_batch,
+    encode_batch,
+    read_header,
+)
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_whole, remove_tree, write_atomically
 from tauraft.storage.log_store import LogStore, StorageFailed, StorageFull
 from tauraft.storage.member_record import MemberRecord
 from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt, SnapshotStore
+from tauraft.util.logs import get_logger
+from tauraft.util.names import SYSTEM, is_bundled
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost

@@ -11,13 +11,13 @@ from typing import Final
 
 import trio
 
-from tauraft.logs import get_logger
-from tauraft.machine import levels, read_header
 from tauraft.node.replay.plugin_reset import MAX_LAST_STATE_BYTES
 from tauraft.node.replay.recent_changes import RecentChanges
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
+from tauraft.server.state_machine import levels, read_header
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.snapshot_store import SnapshotCorrupt
+from tauraft.util.logs import get_logger
 
 QUIET_S: Final = 0.25
 BUDGET_BYTES: Final = 64_000_000

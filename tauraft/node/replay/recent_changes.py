@@ -13,9 +13,9 @@ from typing import Any, Final
 import msgpack
 
 from tauraft.fsm.tables import ABSENT, Table
-from tauraft.logs import get_logger
-from tauraft.machine import Machine, RevisionChanges
+from tauraft.server.state_machine import Machine, RevisionChanges
 from tauraft.storage.file_system import FileSystem, read_checked, with_checksum, write_atomically
+from tauraft.util.logs import get_logger
 
 FILE: Final = "recent-changes"
 FORMAT: Final = 1

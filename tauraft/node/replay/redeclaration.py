@@ -1,6 +1,6 @@
 """Lets the sole member of a cluster start with a plugin whose declarations were edited (SAFETY 100).
 
-``machine.replay.redeclaring`` decides whether the edit is safe. After a kill, the log has a *tail* of entries after the
+``server.state_machine.replay.redeclaring`` decides whether the edit is safe. After a kill, the log has a *tail* of entries after the
 newest snapshot. If no third-party code has a part in them, they are applied first, which gives the state of a clean
 close.
 
@@ -18,18 +18,26 @@ import trio
 from tauraft.config import ClusterOptions
 from tauraft.core import EntryKind, SnapshotMeta
 from tauraft.errors import PluginMissing
-from tauraft.fsm.checking.compatibility import Incompatible
-from tauraft.logs import get_logger
-from tauraft.machine import EditedRegistry, Machine, decode_batch, has_unnoticed_edits, levels, receipts_in, redeclare
-from tauraft.names import is_bundled
+from tauraft.fsm.declarations.compatibility import Incompatible
 from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.replay.recent_changes import RecentChanges
 from tauraft.node.replay.stopped_log import StoppedLog, commands_in, continues_from
-from tauraft.replica import ReplicaConfig, SnapshotMover, entries_after, make_recorder
+from tauraft.server.replica import ReplicaConfig, SnapshotMover, entries_after, make_recorder
+from tauraft.server.state_machine import (
+    EditedRegistry,
+    Machine,
+    decode_batch,
+    has_unnoticed_edits,
+    levels,
+    receipts_in,
+    redeclare,
+)
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord
 from tauraft.storage.snapshot_store import SnapshotCorrupt
+from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
 
 _log: Final = get_logger("tauraft.plugins")
 

@@ -12,14 +12,14 @@ from contextlib import suppress
 from typing import Final
 
 from tauraft.core import Entry, EntryKind, InvalidChange, Membership, SnapshotMeta, apply_change, decode_change
-from tauraft.fsm.codec import names_of
+from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.machine import Machine, UnopenedSessions, receipts_in
-from tauraft.names import SYSTEM
 from tauraft.node.evidence_file import Evidence, SavedDigests
 from tauraft.protocol import AnswerKind
-from tauraft.replica import SnapshotMover, entries_after
+from tauraft.server.replica import SnapshotMover, entries_after
+from tauraft.server.state_machine import Machine, UnopenedSessions, receipts_in
 from tauraft.storage.log_store import LogStore
+from tauraft.util.names import SYSTEM
 
 MAX_LISTED: Final = 20  # kinds of commands in one warning
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from random import Random
 
-from tauraft.addresses import split_address
 from tauraft.limits import MAX_KNOWN_PEERS, MAX_TOLD_ADDRESSES
-from tauraft.recent_map import RecentMap
 from tauraft.transport.transport import PeerUnreachable
+from tauraft.util.addresses import split_address
+from tauraft.util.recent_map import RecentMap
 
 
 class AddressBook:

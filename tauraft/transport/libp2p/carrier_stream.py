@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from tauraft.limits import MAX_BULK_FRAME_BYTES, MAX_FRAME_BYTES
-from tauraft.logs import get_logger
 from tauraft.transport.secure_frames import BrokenRecord
 from tauraft.transport.transport import PING_INTERVAL_S, StreamClosed
+from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.transport.libp2p.carrier import Carrier

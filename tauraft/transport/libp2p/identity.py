@@ -6,7 +6,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tauraft.peer_ids import base58
+from tauraft.util.addresses import base58
 
 # libp2p encodes a public key as protobuf, deterministically: the key type (1 is Ed25519), and then its 32 bytes.
 ED25519_PREFIX: Final = bytes.fromhex("0801 1220")

@@ -15,15 +15,15 @@ own error shows it.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from random import Random
-from typing import Final
+from typing import Final, NoReturn
 
 import trio
 
-from tauraft.engine.beat import next_beat
+from tauraft.engine.periodic import next_beat
 from tauraft.errors import WrongKey
 from tauraft.limits import (
     MAX_CONNECTIONS,
@@ -33,7 +33,6 @@ from tauraft.limits import (
     MAX_UNREAD_OF_ONE_BYTES,
     MAX_UNSENT_BYTES,
 )
-from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS
 from tauraft.transport.libp2p.agreement import MUXER_PREFIX, agree, muxer_of
 from tauraft.transport.libp2p.carrier import Carrier
@@ -41,11 +40,11 @@ from tauraft.transport.libp2p.carrier_stream import CarrierStream
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
 from tauraft.transport.libp2p.handshake import NoiseSession
 from tauraft.transport.libp2p.negotiation import answer, is_accepted, propose, read_proposal
-from tauraft.transport.libp2p.stream_scheduler import StreamScheduler
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.secure_frames import KeyRing
 from tauraft.transport.sockets import NO_DESCRIPTORS, is_among_the_last
 from tauraft.transport.transport import PING_INTERVAL_S, AnotherRelease, PeerUnreachable
+from tauraft.util.logs import get_logger
 
 log = get_logger("tauraft.transport.libp2p")
 
@@ -305,3 +304,42 @@ class Muxer:
 
 def _host_of(carrier: Carrier) -> str:
     return "" if carrier.remote_address is None else carrier.remote_address[0]
+
+
+# Starts and wakes stream tasks in small batches per loop iteration, taking connections in round-robin order.
+#
+# A peer can open thousands of streams with one packet, and end them with another or by disconnecting. Each stream has a
+# task, and running all of them in one iteration would block everything else for seconds.
+
+# How many tasks are started or woken per loop iteration, across all connections. This many take a few milliseconds.
+TASKS_AT_ONCE: Final = 32
+
+
+class StreamScheduler:
+    """Spreads the wakeups of a node's stream tasks over several loop iterations. ``run`` must be running."""
+
+    def __init__(self) -> None:
+        self._due: dict[object, deque[Callable[[], object]]] = {}  # keyed by connection, in round-robin order
+        self._has_some = trio.Event()
+
+    def add(self, connection: object, wake: Callable[[], object]) -> None:
+        self._due.setdefault(connection, deque()).append(wake)
+        self._has_some.set()
+
+    async def run(self) -> NoReturn:
+        while True:
+            await self._has_some.wait()
+            self._has_some = trio.Event()
+            while self._due:
+                for _ in range(TASKS_AT_ONCE):
+                    if self._due:
+                        self._wake_next()
+                await trio.lowlevel.checkpoint()
+
+    def _wake_next(self) -> None:
+        connection = next(iter(self._due))
+        waiting = self._due.pop(connection)
+        wake = waiting.popleft()
+        if waiting:
+            self._due[connection] = waiting
+        wake()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from tauraft.fsm import FSM, Context, Query, answers, applies
-from tauraft.fsm.payloads import decode_answer, encode_answer, encode_direct_answer
+from tauraft.fsm.codecs.payloads import decode_answer, encode_answer, encode_direct_answer
 from tauraft.testing import MemoryCluster
 from tests.fsm.plugins_of import message, record
 

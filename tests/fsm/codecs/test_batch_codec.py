@@ -8,10 +8,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from tauraft.fsm.checking.flaws import flaws_of
-from tauraft.fsm.codec import CodecError, codec_of
 from tauraft.fsm.codecs.batch_codec import batch_decoder
-from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.codecs.codec import CodecError, codec_of
+from tauraft.fsm.codecs.resolve import schema_of
+from tauraft.fsm.declarations.flaws import flaws_of
 from tauraft.fsm.tables import row_hash, rows_hash
 from tests.fsm.codecs.generated_types import Case, Generator, canonical
 

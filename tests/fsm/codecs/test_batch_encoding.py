@@ -9,11 +9,11 @@ from typing import Any, Literal
 import pytest
 
 from tauraft.errors import TooLarge
-from tauraft.fsm.codec import codec_of
 from tauraft.fsm.codecs.batch_encoding import encode_plain
-from tauraft.fsm.resolve import schema_of
-from tauraft.fsm.sizes import row_size
+from tauraft.fsm.codecs.codec import codec_of
+from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.fsm.tables import MANY_ROWS, MODULUS, PROGRESS_ROWS, row_hash
+from tauraft.fsm.tables.sizes import row_size
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tests.fsm.codecs.generated_types import Case, Generator
 from tests.fsm.sample_tables import all_rows, make, write

@@ -16,9 +16,9 @@ from hypothesis import given, strategies as st
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.codec import CodecError, compile_codec, limit_elements, message_codec, names_of
+from tauraft.fsm.codecs.codec import CodecError, compile_codec, limit_elements, message_codec, names_of
 from tauraft.limits import MAX_DEPTH
-from tauraft.machine.registry import Registry
+from tauraft.server.state_machine.registry import Registry
 
 pytestmark = pytest.mark.untimed
 

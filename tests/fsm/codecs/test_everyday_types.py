@@ -16,13 +16,13 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
-from tauraft.arrow import table_of
 from tauraft.errors import CommandFailed, InvalidArgument
 from tauraft.fsm import Command, register_type
 from tauraft.fsm.checks import Checked, Name
-from tauraft.fsm.codec import CodecError, compile_codec
-from tauraft.fsm.payloads import decode_answer, encode_answer, encode_message
+from tauraft.fsm.codecs.codec import CodecError, compile_codec
+from tauraft.fsm.codecs.payloads import decode_answer, encode_answer, encode_message
 from tauraft.testing import MemoryCluster
+from tauraft.util.arrow import table_of
 from tests.fsm.plugins_of import message, plugin_of, record
 from tests.primitives.harness import Harness
 

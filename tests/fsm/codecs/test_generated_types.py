@@ -15,7 +15,7 @@ import trio
 import tauraft
 from tauraft.config import cluster_options
 from tauraft.fsm import TableName
-from tauraft.fsm.checking.flaws import flaws_of
+from tauraft.fsm.declarations.flaws import flaws_of
 from tauraft.node import new_cluster
 from tauraft.storage.backup_file import BackupFile
 from tauraft.testing import check_fsm, fsm_check

@@ -7,10 +7,10 @@ from types import ModuleType
 import pytest
 
 from tauraft.fsm import TableName
-from tauraft.fsm.codec import compile_codec
-from tauraft.fsm.payloads import encode_answer, encode_message
-from tauraft.machine import Registry
-from tauraft.sql.columns import sql_type
+from tauraft.fsm.codecs.codec import compile_codec
+from tauraft.fsm.codecs.payloads import encode_answer, encode_message
+from tauraft.server.sql.columns import sql_type
+from tauraft.server.state_machine import Registry
 from tauraft.testing import MemoryCluster
 
 REGISTER = """

@@ -23,7 +23,7 @@ import tauraft
 import tauraft.http
 from tauraft.cli.main import root
 from tauraft.errors import Refused
-from tauraft.http import api as api_module, keyring
+from tauraft.http.api import application as api_module, keyring
 from tauraft.http.tokens import Bearer, Verifier, make_token
 from tauraft.keys import Invitation, Key, Rank, parse_keys
 from tauraft_plugins.console.cli import addresses_from
@@ -183,7 +183,7 @@ def test_each_namespace_has_its_own_state_and_keys(api: Served) -> None:
 @pytest.mark.slow
 def test_the_namespaces_of_a_node_follow_its_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyring, "POLL_S", 0.02)
-    monkeypatch.setattr("tauraft.client.key_file.LOOK_S", 0.02)
+    monkeypatch.setattr("tauraft.client.links.key_file.LOOK_S", 0.02)
     file = tmp_path / "key"
     file.write_bytes(KEY.encode())
     with (

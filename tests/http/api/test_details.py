@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from tauraft.http import Call, Event, route
-from tauraft.http.endpoints import Endpoint
+from tauraft.http.api.endpoints import Endpoint
 from tests.http.api.endpoint_plugin import Offering
 from tests.http.api.served import new_cluster, serving
 

@@ -17,7 +17,7 @@ import pytest
 from starlette.routing import compile_path
 
 from tauraft.http import Route, create_token
-from tauraft.http.contributions import endpoints_of
+from tauraft.http.api.contributions import endpoints_of
 from tauraft_primitives.console.messages import WhereServed
 from tests.http.api.served import KEY, OPERATOR, Served, new_cluster, serving
 from tests.polling import wait_until

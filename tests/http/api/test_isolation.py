@@ -10,7 +10,7 @@ import pytest
 from tauraft.http.tokens import Bearer, make_token
 from tauraft.keys import Rank
 from tauraft.limits import MAX_UNANSWERED_BYTES, MAX_VALUE_BYTES
-from tauraft.machine import change_log
+from tauraft.server.state_machine import change_log
 from tests.http.api.served import KEY, Served, finish, new_cluster, serving
 from tests.polling import wait_until
 

@@ -14,8 +14,8 @@ from uuid import UUID
 import pytest
 
 from tauraft.errors import InvalidArgument
-from tauraft.fsm.codec import compile_codec
-from tauraft.fsm.resolve import schema_of
+from tauraft.fsm.codecs.codec import compile_codec
+from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.http import Int32
 from tauraft.http.json_forms import form_of
 

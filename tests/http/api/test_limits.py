@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tauraft.http import api as api_module
-from tauraft.http.endpoints import MAX_BODY_BYTES
+from tauraft.http.api import application as api_module
+from tauraft.http.api.endpoints import MAX_BODY_BYTES
 from tests.http.api.served import OPERATOR, Served, finish, serving
 from tests.http.nodes import get
 from tests.polling import wait_until

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import tauraft
-from tauraft.machine import change_log
+from tauraft.server.state_machine import change_log
 from tests.http.api.served import KEY, OPERATOR, Served, finish, new_cluster, serving
 from tests.polling import wait_until
 

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 from starlette.types import Receive, Scope, Send
 
-from tauraft.http.request_metrics import RequestMetrics
+from tauraft.http.api.request_metrics import RequestMetrics
 from tests.http.api.served import Served
 
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tauraft.service import watch_service
+from tauraft.server.service import watch_service
 from tests.http.api.served import Served, new_cluster, serving
 
 EVENT_SOURCE = {"accept": "text/event-stream"}

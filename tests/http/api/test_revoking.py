@@ -12,10 +12,11 @@ from click.testing import CliRunner
 
 import tauraft
 from tauraft.cli import Target
-from tauraft.cli.key import revoke
+from tauraft.cli.commands.key import revoke
 from tauraft.errors import InvalidArgument, InvalidCommand, Refused
 from tauraft.facade.delegate import Delegate
-from tauraft.http import admission, create_token
+from tauraft.http import create_token
+from tauraft.http.api import admission
 from tauraft.http.tokens import Verifier
 from tauraft.keys import Rank
 from tauraft_primitives.kv.messages import Get, Put

@@ -1,8 +1,8 @@
 """Routes of independent plugins may have the same function name."""
 
 from tauraft.http import Call, Route, route
-from tauraft.http.contributions import endpoints_of
-from tauraft.http.openapi import describe
+from tauraft.http.api.contributions import endpoints_of
+from tauraft.http.api.openapi import describe
 from tests.http.api.endpoint_plugin import Offering
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, suppress
 
 from tauraft.errors import Overloaded
-from tauraft.http.shares import SharedLimit
+from tauraft.http.api.shares import SharedLimit
 
 
 def take_all(stack: ExitStack, limit: SharedLimit, name: str, amount: int = 1) -> int:

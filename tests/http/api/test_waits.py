@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tauraft.http import Call, route
-from tauraft.http.endpoints import MAX_WAIT_S
-from tauraft.http.proxies import longest_wait_s
+from tauraft.http.api.endpoints import MAX_WAIT_S
+from tauraft.http.api.proxies import longest_wait_s
 from tauraft_plugins.locks.routes import acquire_lock
 from tauraft_plugins.queues.routes import claim_items
 from tests.http.api.served import Served, finish, serving

@@ -19,7 +19,7 @@ import tauraft
 from tauraft.hookspecs import hookimpl
 from tauraft.keys import Key, Rank
 from tauraft.limits import MAX_VALUE_BYTES
-from tauraft.mesh.taubyte.gateway import SESSION_LABEL
+from tauraft.server.mesh.taubyte.gateway import SESSION_LABEL
 from tests.mesh.hosts import create_new_key_pair, host_in_thread, stock_host
 from tests.mesh.taubyte.peer import NAMESPACE, TIMEOUT_S, Peer, request, sealed
 from tests.polling import wait_until
@@ -121,7 +121,7 @@ def test_keys_lists_all_pages_or_refuses(peer: Peer, plain, monkeypatch) -> None
     monkeypatch.setattr("tauraft_plugins.kv.fsm.MAX_PAGE", 2)
     assert peer.command(plain, "keys", {"prefix": "page/"}) == {"keys": names}
     assert set(names) <= set(peer.command(plain, "keys", None)["keys"])
-    monkeypatch.setattr("tauraft.mesh.taubyte.commands.MAX_LISTED_KEYS", 4)
+    monkeypatch.setattr("tauraft.server.mesh.taubyte.commands.MAX_LISTED_KEYS", 4)
     assert peer.command(plain, "keys", {"prefix": "page/"})["code"] == "too-large"
 
 

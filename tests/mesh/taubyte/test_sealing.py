@@ -8,7 +8,7 @@ pytest.importorskip("cbor2", reason="needs the extra tauraft[libp2p]")
 
 from tauraft.errors import InvalidCommand, Refused, WrongKey
 from tauraft.keys import Invitation, Key, Rank
-from tauraft.mesh.taubyte.sealing import Sealing
+from tauraft.server.mesh.taubyte.sealing import Sealing
 from tests.mesh.taubyte.peer import sealed, unsealed
 
 OLD, NEW = Key(Rank.MEMBER, b"o" * 32), Key(Rank.MEMBER, b"n" * 32)

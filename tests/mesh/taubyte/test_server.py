@@ -13,7 +13,7 @@ import trio.testing
 
 from tauraft.keys import Key, Rank
 from tauraft.limits import MAX_UNAUTHENTICATED, MAX_VALUE_BYTES
-from tauraft.mesh.taubyte import server
+from tauraft.server.mesh.taubyte import server
 from tauraft.transport.libp2p.guarded_tcp import Gate, GuardedStream
 from tests.async_tests import async_fixture
 from tests.mesh.taubyte.peer import answer_in, header, request, sealed, unsealed

@@ -13,7 +13,7 @@ import cbor2
 
 from tauraft.errors import InvalidCommand, TooLarge
 from tauraft.limits import MAX_DEPTH, MAX_NAME_BYTES, MAX_VALUE_BYTES
-from tauraft.mesh.taubyte import wire
+from tauraft.server.mesh.taubyte import wire
 from tests.mesh.taubyte.peer import header, request, sealed
 
 

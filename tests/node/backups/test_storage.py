@@ -18,8 +18,8 @@ import trio
 import trio.testing
 from fsspec.implementations.memory import MemoryFileSystem
 
-from tauraft.backup_url import shown_url, without_secrets
 from tauraft.config import cluster_options
+from tauraft.config.backup_url import shown_url, without_secrets
 from tauraft.errors import InvalidOption
 from tauraft.node.backups import catalog, storage as storage_module
 from tauraft.node.backups.storage import FsspecStorage, StorageProblem, read_sign

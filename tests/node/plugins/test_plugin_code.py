@@ -8,8 +8,8 @@ import sys
 import pytest
 
 import tauraft
-from tauraft.machine import Registry
 from tauraft.node.plugins.plugin_code import PluginCode
+from tauraft.server.state_machine import Registry
 
 SCRIPT = """
 from dataclasses import dataclass

@@ -99,7 +99,7 @@ def test_a_rollback_that_drops_a_used_field_is_told_to_keep_its_declaration(auth
 
 
 def test_an_edited_index_is_rebuilt_even_if_a_sample_would_miss_the_edit(author, monkeypatch):
-    monkeypatch.setattr("tauraft.machine.replay.edited_indexes.MAX_CHECKED_ROWS", 1)
+    monkeypatch.setattr("tauraft.server.state_machine.replay.edited_indexes.MAX_CHECKED_ROWS", 1)
     author.reserve("a")
     author.reserve("b", *NEW_PRICE)
     with author.start("seat.row)", "seat.price // 10)") as cluster:

@@ -7,8 +7,8 @@ import pytest
 
 import tauraft
 from tauraft.fsm import FSM, Command, Table, applies
-from tauraft.machine import registry
 from tauraft.node.evidence_file import FILE
+from tauraft.server.state_machine import registry
 from tests.fsm.plugins_of import NAME, message, plugin_of
 from tests.node.crashes import without_closing_snapshots
 

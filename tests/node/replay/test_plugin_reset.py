@@ -12,8 +12,8 @@ from tauraft.commands import Add, Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, migrates
 from tauraft.node.evidence_file import FILE as DIGESTS
 from tauraft.node.replay import plugin_reset
-from tauraft.replica import SnapshotMover
-from tauraft.replica.maintenance.migrator import Migrator
+from tauraft.server.replica import SnapshotMover
+from tauraft.server.replica.maintenance.migrator import Migrator
 from tests.fsm.plugins_of import NAME, message, record
 from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until

@@ -1,10 +1,10 @@
 """Tests that the digest of the whole state covers the answers that a retry would get (SAFETY 99)."""
 
-from tauraft.machine import Machine, Registry, levels
-from tauraft.machine.sessions.request_ledger import Request
-from tauraft.machine.sessions.store import Session, StoredAnswer
 from tauraft.node.evidence_file import whole_digest
 from tauraft.protocol import AnswerKind
+from tauraft.server.state_machine import Machine, Registry, levels
+from tauraft.server.state_machine.sessions.request_ledger import Request
+from tauraft.server.state_machine.sessions.store import Session, StoredAnswer
 
 
 def digests_after(store, drop):

@@ -19,7 +19,7 @@ from tauraft.node.backups import catalog
 from tauraft.node.backups.folder import BackupFolder
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.writer import RETRY_S
-from tauraft.replica import SnapshotMover, run_at_once
+from tauraft.server.replica import SnapshotMover, run_at_once
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft.storage.member_record import save_member

@@ -28,14 +28,14 @@ from typing import TypeAlias
 
 import trio
 
-from tauraft.administration.administration import Administration
 from tauraft.client.departure import depart
 from tauraft.core import Member, MembershipChange, MembershipChangeRefused, Step, StepKind
 from tauraft.errors import MemberExists, PluginMissing, TauraftError
-from tauraft.machine import levels
 from tauraft.node import failures
 from tauraft.protocol import Hello
-from tauraft.replica.maintenance import replacement
+from tauraft.server.administration.administration import Administration
+from tauraft.server.replica.maintenance import replacement
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import SECTOR_BYTES
 from tauraft_primitives.groups.messages import Join

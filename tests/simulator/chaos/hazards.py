@@ -15,7 +15,7 @@ import trio
 from tauraft.errors import TauraftError, Unavailable
 from tauraft.fsm import Command
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PARTS, MAX_ROW_BYTES, MAX_VALUE_BYTES, MIB
-from tauraft.machine import AT_ONCE
+from tauraft.server.state_machine import AT_ONCE
 from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.kv.messages import Delete, Get, Put
 from tauraft_primitives.kv.transaction import Transaction

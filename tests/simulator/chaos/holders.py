@@ -25,7 +25,7 @@ from tauraft.fsm import Command
 from tauraft.holds import AsyncHold
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
-from tauraft.machine import levels
+from tauraft.server.state_machine import levels
 from tauraft.simulator.clock import SimulatedClock
 from tauraft.simulator.world import CLOCK_RATES
 from tauraft_primitives.counters.messages import Add

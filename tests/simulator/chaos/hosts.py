@@ -16,9 +16,9 @@ from typing import Final
 import trio
 
 from tauraft.core import EntryKind, Member, Membership, ProposalDropped
-from tauraft.doctor.quorum import GONE_AFTER_S
 from tauraft.errors import TauraftError
-from tauraft.replica.health.disk_speed import RECENT_WRITES
+from tauraft.facade.doctor.quorum import GONE_AFTER_S
+from tauraft.server.replica.health.disk_speed import RECENT_WRITES
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft.transport.transport import SILENCE_S
 from tests.simulator.chaos.checkers.quorum import Action, Arrangement, Effect, Fault, QuorumChecker

@@ -20,8 +20,8 @@ from typing import Final, TypeAlias
 import click
 import trio
 
-from tauraft.doctor.quorum import GONE_AFTER_S
 from tauraft.errors import TauraftError
+from tauraft.facade.doctor.quorum import GONE_AFTER_S
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.checkers.invariants import check_simulated_replicas

@@ -24,15 +24,15 @@ from typing import Final
 
 import trio
 
-from tauraft.addresses import normal
-from tauraft.administration.administration import Administration
 from tauraft.core import MembershipChange, MembershipChangeRefused, Step, StepKind
 from tauraft.limits import MIB, STANDBYS_TIMEOUT_S
-from tauraft.machine import MemoryRow
 from tauraft.node.backups.catalog import complete_backups
 from tauraft.node.backups.folder import SILENCE_S
+from tauraft.server.administration.administration import Administration
+from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
+from tauraft.util.addresses import normal
 from tests.simulator.chaos.drills import Drill, claim_backups, copy_of
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.pods import SERVICE, Pod

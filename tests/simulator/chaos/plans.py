@@ -8,8 +8,8 @@ from random import Random
 from typing import Final, Literal, TypeAlias
 
 from tauraft.limits import KIB
-from tauraft.machine import levels
 from tauraft.records import dataclass
+from tauraft.server.state_machine import levels
 from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, portion_of
 from tests.simulator.chaos.tally import RELEASES
 

@@ -24,7 +24,6 @@ from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.dns import DnsDiscoverer
 from tauraft.engine.engine import Engine
 from tauraft.keys import Key, Rank
-from tauraft.machine import MemoryRow
 from tauraft.node import participant as product
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.restorer import Restorer
@@ -34,7 +33,8 @@ from tauraft.node.namespace import Namespace
 from tauraft.node.plugins.hook_calls import HookCalls
 from tauraft.node.plugins.plugin_code import PluginCode
 from tauraft.protocol import Hello
-from tauraft.replica import Clock, Coalescer, ReplicaConfig
+from tauraft.server.replica import Clock, Coalescer, ReplicaConfig
+from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.engine import SimulatedEngine
 from tauraft.simulator.host_socket import SOCKET, serve_socket
 from tauraft.simulator.world import SimulatedNode, World
@@ -43,8 +43,8 @@ from tauraft.storage.file_system import FileSystem
 from tauraft.transport.transport import Transport
 
 if TYPE_CHECKING:
-    from tauraft.mesh.taubyte.server import Server as TaubyteServer
-    from tauraft.mesh.transport import MeshTransport
+    from tauraft.server.mesh.taubyte.server import Server as TaubyteServer
+    from tauraft.server.mesh.transport import MeshTransport
 
 SERVICE: Final = "app:4001"  # the DNS name and port of all pods
 

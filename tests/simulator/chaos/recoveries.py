@@ -16,10 +16,10 @@ import trio
 
 from tauraft.core import Member, Membership
 from tauraft.errors import Refused, TauraftError
-from tauraft.machine import choose_floor
-from tauraft.machine.replay.recovery import RecoveryMachine
 from tauraft.node import new_cluster
-from tauraft.replica import Progress, SnapshotMover, run_at_once
+from tauraft.server.replica import Progress, SnapshotMover, run_at_once
+from tauraft.server.state_machine import choose_floor
+from tauraft.server.state_machine.replay.recovery import RecoveryMachine
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.member_record import load_member, save_member
 from tauraft.storage.segment_log import SegmentLog

@@ -17,9 +17,9 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.facade.cluster import AsyncClient
 from tauraft.limits import SECOND_NS
-from tauraft.machine import Machine, choose_floor
 from tauraft.node import new_cluster
-from tauraft.replica import SnapshotMover, run_at_once
+from tauraft.server.replica import SnapshotMover, run_at_once
+from tauraft.server.state_machine import Machine, choose_floor
 from tauraft.simulator.world import World
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.member_record import save_member

@@ -17,8 +17,8 @@ from typing import Final
 import trio
 
 from tauraft.limits import MIB
-from tauraft.machine import MemoryRow, levels
 from tauraft.records import dataclass
+from tauraft.server.state_machine import MemoryRow, levels
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info

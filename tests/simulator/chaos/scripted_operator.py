@@ -13,12 +13,12 @@ from typing import Any, Final, Literal, TypeAlias
 
 import trio
 
-from tauraft.administration.forwarding import ask_member
-from tauraft.administration.measurements import measurements
-from tauraft.doctor import findings
 from tauraft.errors import NoLeader, NotLeader, Refused, TauraftError, Unavailable
+from tauraft.facade.doctor import findings
 from tauraft.http.answers import why_not_ready
-from tauraft.replica import LeaderInfo
+from tauraft.server.administration.forwarding import ask_member
+from tauraft.server.administration.measurements import measurements
+from tauraft.server.replica import LeaderInfo
 from tauraft.simulator.world import SimulatedNode
 from tauraft.transport.transport import Transport, TransportError
 from tests.simulator.chaos.checkers.quorum import Action

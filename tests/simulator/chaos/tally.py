@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Command, Context, Table, applies
-from tauraft.machine import levels
 from tauraft.records import dataclass
+from tauraft.server.state_machine import levels
 
 NAME: Final = "simulator.tally"
 

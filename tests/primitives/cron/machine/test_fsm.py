@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tauraft import errors
-from tauraft.machine import levels
+from tauraft.server.state_machine import levels
 from tauraft.types import JobInfo, Owner
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import due as cron_due, firing as cron_firing, outcomes as cron_outcomes

@@ -14,8 +14,8 @@ from hypothesis import settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from tauraft import errors
-from tauraft.machine import levels
 from tauraft.protocol.system import Tick
+from tauraft.server.state_machine import levels
 from tauraft.testing import check_fsm
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine.calendar import moment

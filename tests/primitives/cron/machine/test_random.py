@@ -18,7 +18,7 @@ import pytest
 
 from tauraft import errors
 from tauraft.fsm import Command
-from tauraft.machine.batch import Item
+from tauraft.server.state_machine.batch import Item
 from tauraft.types import Owner
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import crews, endings, notices, outcomes

@@ -17,8 +17,8 @@ from unittest.mock import patch
 import trio
 
 from tauraft.core import Entry, EntryKind
-from tauraft.replica.applying import Applying
-from tauraft.replica.proposing.proposer import Proposer
+from tauraft.server.replica.applying import Applying
+from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.simulator.world import CLOCK_RATES
 
 ROUNDING_NS = 1_000

@@ -21,7 +21,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from tauraft.fsm.tables import ABSENT
-from tauraft.machine import Machine, RevisionChanges
+from tauraft.server.state_machine import Machine, RevisionChanges
 from tauraft_plugins.cron.machine import notices
 from tauraft_plugins.cron.machine.tables import Tables
 from tauraft_primitives.cron.messages import CRON, Tick, moment

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import Any
 
-from tauraft.machine import Machine
+from tauraft.server.state_machine import Machine
 from tauraft_plugins.cron.machine import crews, notices
 from tauraft_primitives.cron.messages import CRON
 

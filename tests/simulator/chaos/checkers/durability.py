@@ -22,7 +22,7 @@ from typing import Any
 
 from tauraft.core import Entry, Message, SnapshotMeta
 from tauraft.core.messages import AppendReply, HardState, Member, VoteReply, VoteRequest
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tauraft.storage.log_store import LogCorrupt
 from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.segment_log import SegmentLog

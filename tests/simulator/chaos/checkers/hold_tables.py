@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from tauraft.machine import Machine
+from tauraft.server.state_machine import Machine
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.groups.fsm import Groups
 from tauraft_plugins.kv.fsm import KeyValue

@@ -19,7 +19,7 @@ from typing import Any, Final
 import trio
 
 from tauraft.core.roles.leader import Leader
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.storage.memory_file_system import MemoryFileSystem
 from tests.simulator.chaos.checkers.durability import Durability, Replication, note_damage

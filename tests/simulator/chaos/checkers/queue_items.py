@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tauraft.machine import Machine
+from tauraft.server.state_machine import Machine
 from tauraft_plugins.queues.fsm import DEFAULT_ATTEMPTS
 from tauraft_primitives.queues.messages import QUEUES
 

@@ -10,8 +10,8 @@ from typing import Final
 from weakref import WeakSet
 
 from tauraft.fsm import FSM
-from tauraft.machine.replay.receipts import Receipts
-from tauraft.replica.result_check import ResultCheck
+from tauraft.server.replica.result_check import ResultCheck
+from tauraft.server.state_machine.replay.receipts import Receipts
 from tests.simulator.chaos.reach import Call, Mechanism, counting
 
 EDITED: Final = WeakSet[type[FSM]]()  # the classes that differ on purpose

@@ -14,7 +14,7 @@ from contextlib import closing
 from itertools import chain, zip_longest
 from typing import Any, Final
 
-from tauraft.machine import Machine, Outcome, Trials
+from tauraft.server.state_machine import Machine, Outcome, Trials
 
 READ_DURING_ENTRIES: Final = 8
 MIN_ENTRIES_BETWEEN: Final = 50

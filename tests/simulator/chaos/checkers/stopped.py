@@ -6,7 +6,7 @@ Clients can hardly show this fault, because the other members still apply what s
 from __future__ import annotations
 
 from tauraft.core.roles.follower import Follower
-from tauraft.replica import Replica
+from tauraft.server.replica import Replica
 
 
 def check_stopped(replica: Replica) -> None:

@@ -15,7 +15,7 @@ import trio
 
 from tauraft.commands import CheckHold, Put
 from tauraft.facade.cluster import AsyncClient
-from tauraft.machine import levels
+from tauraft.server.state_machine import levels
 from tauraft_primitives.kv.transaction import Transaction
 from tests.simulator.chaos.dense.scene import Subject
 

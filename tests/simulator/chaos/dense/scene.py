@@ -12,7 +12,7 @@ import trio
 
 from tauraft import errors
 from tauraft.facade.cluster import AsyncClient
-from tauraft.machine import levels
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import NEAR_S, SimulatedNode, World
 from tests.simulator.chaos.programs import Program
 from tests.simulator.chaos.workload import Workload

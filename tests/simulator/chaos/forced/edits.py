@@ -12,7 +12,7 @@ import trio
 from tauraft.client.watch import State
 from tauraft.errors import TauraftError
 from tauraft.limits import MIB
-from tauraft.replica.snapshots import rows as snapshot_rows
+from tauraft.server.replica.snapshots import rows as snapshot_rows
 from tauraft.simulator.agreement import Agreement
 from tauraft.simulator.world import SimulatedClient, SimulatedNode
 from tauraft_primitives.kv.messages import Put

@@ -9,11 +9,11 @@ from unittest.mock import patch
 import trio
 
 from tauraft.limits import BATCH_NS, KIB
-from tauraft.machine import Item, levels
 from tauraft.protocol.system import Tick
-from tauraft.replica.proposing import proposals
-from tauraft.service.command_service import CommandService
-from tauraft.service.session_changes import system_item
+from tauraft.server.replica.proposing import proposals
+from tauraft.server.service.command_service import CommandService
+from tauraft.server.service.session_changes import system_item
+from tauraft.server.state_machine import Item, levels
 from tauraft.simulator.world import NEAR_S
 from tauraft_primitives.locks.messages import LOCKS, Acquire, AwaitRecall, Break, Release
 from tests.simulator.chaos.dense.holds import passes

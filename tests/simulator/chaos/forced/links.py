@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from tauraft.client.spare import SPREAD_S
+from tauraft.client.links.spare import SPREAD_S
 from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.checkers.exclusion import OneChecks

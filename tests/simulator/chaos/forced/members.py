@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from tauraft.core import EntryKind, MembershipChange, Raft, Step, StepKind
-from tauraft.replica import Replica
-from tauraft.replica.reads import confirm_read
+from tauraft.server.replica import Replica
+from tauraft.server.replica.reads import confirm_read
 from tauraft.simulator.world import SimulatedNode
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import _changing

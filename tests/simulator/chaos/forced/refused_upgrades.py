@@ -5,9 +5,9 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, migrates
-from tauraft.machine import TrialState
-from tauraft.machine.upgrades.activation import NO_SPACE, NOT_MIGRATED
-from tauraft.replica.maintenance.upgrades import Upgrades
+from tauraft.server.replica.maintenance.upgrades import Upgrades
+from tauraft.server.state_machine import TrialState
+from tauraft.server.state_machine.upgrades.activation import NO_SPACE, NOT_MIGRATED
 from tests.simulator.chaos.faults import _calling
 from tests.simulator.chaos.forced.rollbacks import trial_is
 from tests.simulator.chaos.forced.script import Stage, forces, without_workload

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import trio
 
-from tauraft.machine import Trials, TrialState, judge
-from tauraft.replica.maintenance.upgrades import Upgrades
+from tauraft.server.replica.maintenance.upgrades import Upgrades
+from tauraft.server.state_machine import Trials, TrialState, judge
 from tests.simulator.chaos.forced.script import Stage, forces
 from tests.simulator.chaos.forced.upgrades import EXTRA_ACCOUNTS, begin_migration
 from tests.simulator.chaos.migrations.ledger import NAME

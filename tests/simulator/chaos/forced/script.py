@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from tauraft.facade.cluster import AsyncClient
-from tauraft.machine import Machine
 from tauraft.records import dataclass
+from tauraft.server.state_machine import Machine
 from tauraft.simulator.world import SimulatedClient, SimulatedNode
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.migrations.rollouts import Rollouts

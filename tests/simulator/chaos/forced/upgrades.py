@@ -13,10 +13,10 @@ from tauraft.errors import NotHolder, Refused
 from tauraft.facade.delegate import Delegate
 from tauraft.keys import Rank
 from tauraft.limits import MIB, SECOND_NS
-from tauraft.machine import levels
-from tauraft.machine.scheduler import Scheduler
-from tauraft.machine.tables import TimerRow
-from tauraft.replica.snapshots import rows
+from tauraft.server.replica.snapshots import rows
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.scheduler import Scheduler
+from tauraft.server.state_machine.tables import TimerRow
 from tauraft_primitives.kv.transaction import Transaction
 from tests.simulator.chaos.forced.cron import Job
 from tests.simulator.chaos.forced.script import Stage, forces, without_workload

@@ -17,9 +17,9 @@ import trio
 
 from tauraft import errors
 from tauraft.fsm import FSM
-from tauraft.fsm.attributes import declared_indexes, own_indexes
+from tauraft.fsm.declarations.attributes import declared_indexes, own_indexes
 from tauraft.limits import SECOND_NS
-from tauraft.machine import Machine, levels
+from tauraft.server.state_machine import Machine, levels
 from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.kv.transaction import Transaction

@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
-from tauraft.administration.report import old_versions_needed_by
 from tauraft.limits import SECOND_NS
-from tauraft.machine import Machine
+from tauraft.server.administration.report import old_versions_needed_by
+from tauraft.server.state_machine import Machine
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.migrations.ledger import NAME, VERSIONS
 

@@ -17,14 +17,14 @@ import trio
 from tauraft.core import EntryKind
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command
-from tauraft.fsm.codec import compile_codec, names_of
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.codecs.codec import compile_codec, names_of
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
-from tauraft.machine import decode_batch
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.delegation import OpenFor, RunFor
 from tauraft.protocol.system import Transaction
+from tauraft.server.state_machine import decode_batch
 from tauraft.simulator.world import SimulatedClient
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.awkward_commands import ROUNDS_PER_DECK, AwkwardCommands

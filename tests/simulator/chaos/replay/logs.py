@@ -19,10 +19,10 @@ from trio.testing import MockClock
 
 from tauraft.core import Entry, Membership, SnapshotMeta
 from tauraft.fsm import FSM
-from tauraft.machine import Machine, Registry
-from tauraft.machine._catalog import BUNDLED
 from tauraft.records import dataclass
-from tauraft.replica.applying import Applying
+from tauraft.server.replica.applying import Applying
+from tauraft.server.state_machine import Machine, Registry
+from tauraft.server.state_machine._catalog import BUNDLED
 
 T = TypeVar("T")
 
@@ -132,7 +132,9 @@ class Log:
 def _limits() -> dict[str, int]:
     """Return the current value of each integer constant in the modules that apply the log."""
     modules = [
-        module for name, module in list(sys.modules.items()) if name.startswith(("tauraft.machine", "tauraft.fsm"))
+        module
+        for name, module in list(sys.modules.items())
+        if name.startswith(("tauraft.server.state_machine", "tauraft.fsm"))
     ]
     return {
         f"{module.__name__}.{name}": value

@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 
 from tauraft.core import Entry, EntryKind
 from tauraft.limits import SECOND_NS
-from tauraft.machine import Machine
+from tauraft.server.state_machine import Machine
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.checkers.cron_log import CronLog
 from tests.simulator.chaos.checkers.queue_items import check_attempts

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from tauraft.core import Entry, EntryKind
 from tauraft.errors import InvalidCommand
 from tauraft.fsm.tables import ABSENT
-from tauraft.machine import Machine, Registry, RevisionChanges, decode_batch
+from tauraft.server.state_machine import Machine, Registry, RevisionChanges, decode_batch
 
 DOUBTFUL: Final = "doubtful"
 

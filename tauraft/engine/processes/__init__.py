@@ -1,0 +1,1 @@
+"""Helps ``engine.supervisor`` to run jobs and commands in child processes that cannot outlive their parent."""

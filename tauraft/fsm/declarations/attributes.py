@@ -1,0 +1,144 @@
+"""Stores a state machine's tables and indexes on its instance, and warns if a handler keeps state elsewhere."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+from tauraft.fsm.declarations.hints import BUNDLED_MODULES
+from tauraft.fsm.declarations.migrations import DeclaredMigration
+from tauraft.fsm.declarations.mutations import MutationWatch
+from tauraft.fsm.indexes import DeclaredIndex, IndexWriter, TableIndexes
+from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.tables import Table
+from tauraft.util.logs import get_logger
+
+if TYPE_CHECKING:
+    from tauraft.fsm import FSM
+
+# Keys in the instance's ``__dict__``. They are not valid identifiers, so they cannot collide with a plugin's
+# attributes.
+_TABLES: Final = "tauraft.tables"
+_INDEXES: Final = "tauraft.indexes"
+_WARNED: Final = "tauraft.warned"
+_MUTATIONS: Final = "tauraft.mutations"
+# Attributes of the class, for the same reason.
+_DECLARED_INDEXES: Final = "tauraft.declared_indexes"
+DECLARED_MIGRATIONS: Final = "tauraft.declared_migrations"
+_REPORTED: Final[WeakKeyDictionary[type, set[str]]] = WeakKeyDictionary()
+
+
+def declare(cls: type[FSM], indexes: dict[str, DeclaredIndex], migrations: tuple[DeclaredMigration, ...]) -> None:
+    setattr(cls, _DECLARED_INDEXES, indexes)
+    setattr(cls, DECLARED_MIGRATIONS, migrations)
+
+
+def declared_indexes(fsm: FSM | type[FSM]) -> dict[str, DeclaredIndex]:
+    return getattr(fsm, _DECLARED_INDEXES, {})
+
+
+def declared_migrations(fsm: FSM | type[FSM]) -> tuple[DeclaredMigration, ...]:
+    return getattr(fsm, DECLARED_MIGRATIONS, ())
+
+
+def own_tables(fsm: FSM) -> dict[str, Table[Any, Any]]:
+    """Return the tables of a state machine by their short names, in the order of their declaration."""
+    tables: dict[str, Table[Any, Any]] = vars(fsm).setdefault(_TABLES, {})
+    return tables
+
+
+def use_table(fsm: FSM, name: str, table: Table[Any, Any]) -> None:
+    """Install ``table`` as the attribute ``name`` of the state machine ``fsm``."""
+    own_tables(fsm)[name] = vars(fsm)[name] = table
+
+
+def own_indexes(fsm: FSM) -> dict[str, IndexWriter]:
+    """Return the indexes of a state machine by their names, in the order of their declaration."""
+    indexes: dict[str, IndexWriter] = vars(fsm).get(_INDEXES, {})
+    return indexes
+
+
+def use_index(fsm: FSM, writer: IndexWriter) -> None:
+    """Install an index as an attribute of ``fsm``. Its table maintains it only after ``attach_indexes``."""
+    vars(fsm).setdefault(_INDEXES, {})[writer.name] = writer
+    vars(fsm)[writer.name] = writer.reader()
+
+
+def attach_indexes(fsm: FSM) -> None:
+    """Make each table of ``fsm`` maintain the indexes of this version, in place of those of any other."""
+    for table in own_tables(fsm).values():
+        writers = [writer for writer in own_indexes(fsm).values() if writer.table is table]
+        table.indexes = TableIndexes(writers) if writers else None
+
+
+def all_tables(fsm: FSM) -> list[Table[Any, Any]]:
+    """Return the tables of a state machine, followed by the hidden tables that hold the entries of its indexes."""
+    return [*fsm.tables(), *(writer.entries for writer in own_indexes(fsm).values())]
+
+
+def watch_assignments(fsm: FSM) -> None:
+    """From now on, log a warning if the state machine changes an attribute. Call this after its ``__init__``."""
+    from tauraft.fsm import FSM
+
+    vars(fsm)[_WARNED] = set()
+    if not type(fsm).__module__.startswith(BUNDLED_MODULES):
+        with suppress(Exception):  # an unusual attribute must not prevent the activation
+            vars(fsm)[_MUTATIONS] = MutationWatch(fsm, FSM)
+
+
+def watching_mutations(fsm: FSM, handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Return ``handler``, wrapped so that it warns of changed attributes if ``fsm`` has any that can change."""
+    watch: MutationWatch | None = vars(fsm).get(_MUTATIONS)
+    if watch is None or not watch.is_needed:
+        return handler
+
+    def watched(instance: FSM, message: object, context: object) -> Any:
+        try:
+            return handler(instance, message, context)
+        finally:
+            with suppress(Exception):  # the handler's result must not depend on this check
+                for name in watch.changed(instance):
+                    if name not in vars(instance)[_WARNED] and is_first_report(type(instance), f"self.{name}"):
+                        warn_of_state(instance, "changes", name)
+
+    return watched
+
+
+def check_assignment(fsm: FSM, name: str, value: Any) -> None:
+    """Check an assignment to an attribute of a running state machine.
+
+    Raise ``AttributeError`` if the assignment would replace a table. For any other attribute, log one warning, because
+    the value is not replicated.
+    """
+    kind, table = type(fsm), own_tables(fsm).get(name)
+    if table is not None and value is not table and not BELOW_LEVEL_3.get():
+        raise AttributeError(
+            f"{kind.__name__}.{name} is a table and cannot be replaced or deleted; change its rows instead, for example "
+            f"with self.{name}.clear() or self.{name}.update(...)"
+        )
+    if name in own_indexes(fsm):
+        raise AttributeError(f"{kind.__name__}.{name} is an index and cannot be replaced or deleted")
+    warned = vars(fsm).get(_WARNED)
+    if warned is not None and name not in warned:
+        warned.add(name)
+        warn_of_state(fsm, "assigns to", name)
+
+
+def is_first_report(cls: type[FSM], mistake: str) -> bool:
+    """Record a mistake of a state machine, and return whether no replica in this process has reported it before."""
+    reported = _REPORTED.setdefault(cls, set())
+    is_first = mistake not in reported
+    reported.add(mistake)
+    return is_first
+
+
+def warn_of_state(fsm: FSM, verb: str, name: str) -> None:
+    get_logger("tauraft.plugins").warning(
+        "%s %s self.%s while it runs. Such a value is not replicated, is not undone when a command fails, and is lost "
+        "at a restart; keep all state in tables",
+        fsm.fsm_name,
+        verb,
+        name,
+    )

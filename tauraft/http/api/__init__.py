@@ -1,0 +1,1 @@
+"""The JSON API at ``/v1``. Start with ``application``."""

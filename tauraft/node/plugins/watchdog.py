@@ -1,0 +1,75 @@
+"""Logs an error when a plugin's handler hangs.
+
+Such a handler blocks the engine's thread, so the node can no longer report anything itself. A separate thread therefore
+checks once a second which handler is running. That thread cannot run while a handler holds the GIL inside one long C
+call.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading  # noqa: TID251 - this must keep running while the engine's thread is blocked
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from tauraft.server.state_machine import Handler, HandlerMonitor
+from tauraft.util.logs import get_logger
+
+CHECK_EVERY_S: Final = 1.0
+FIRST_REPORT_CHECKS: Final = 5
+REPEAT_REPORT_CHECKS: Final = 60
+STACK_FRAMES: Final = 8
+_log = get_logger("tauraft.plugins")
+
+
+class Watchdog:
+    """Watches for plugin handlers that hang in the thread which created this object.
+
+    The function ``monitors`` is called from the watchdog's own thread. So is ``on_check``, which learns after each
+    check whether a handler hangs.
+    """
+
+    def __init__(
+        self, monitors: Callable[[], Iterable[HandlerMonitor]], on_check: Callable[[bool], object] = bool
+    ) -> None:
+        self._monitors, self._on_check = monitors, on_check
+        self._watched_thread = threading.get_ident()
+        self._last: Handler | None = None
+        self._checks = 0
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Call ``check`` regularly until the block exits."""
+        stop = threading.Event()
+
+        def watch() -> None:
+            while not stop.wait(CHECK_EVERY_S):
+                self.check()
+            self._on_check(False)
+
+        with suppress(RuntimeError):  # no thread can be started; the node also works without a watchdog
+            threading.Thread(target=watch, name="tauraft-watchdog", daemon=True).start()
+        try:
+            yield
+        finally:
+            stop.set()
+
+    def check(self) -> None:
+        """Log the running handler, with its stack, if the same call has been running for several checks."""
+        running = ((monitor.namespace, handler) for monitor in self._monitors() if (handler := monitor.running))
+        namespace, handler = next(running, ("", None))
+        self._checks = self._checks + 1 if handler is self._last else 0
+        self._last = handler
+        self._on_check(handler is not None and self._checks >= FIRST_REPORT_CHECKS)
+        if handler is None or self._checks % REPEAT_REPORT_CHECKS != FIRST_REPORT_CHECKS:
+            return
+        frame = sys._current_frames().get(self._watched_thread)
+        _log.error(
+            "%s: the handler %s/%s has not returned for %.0f s, and the node is blocked until it does. Its stack:\n%s",
+            namespace,
+            *handler,
+            self._checks * CHECK_EVERY_S,
+            "".join(traceback.format_stack(frame, STACK_FRAMES)).rstrip() if frame else "unknown",
+        )

@@ -1,0 +1,418 @@
+"""Handles one replica's administrative requests: members, leadership, plugins, snapshots and SQL.
+
+The command line and the cluster objects send requests by name, and ``Administration.call`` carries them out. A request
+that needs the leader is forwarded to it. A request is answered when it has had its effect, not when it has started.
+``protocol.calls`` declares the requests and their rules.
+
+Failures are raised as ``TauraftError``, whose message says whether anything was done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
+from tauraft.limits import SQL_TIMEOUT_S
+from tauraft.protocol import FORWARDED
+from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
+from tauraft.protocol.sql_values import from_wire
+from tauraft.protocol.system import KEPT_FOR_GOOD_S, EvictHistory, Resume, Retire, UseToken
+from tauraft.server.administration import quota, report, upgrades
+from tauraft.server.administration.backups import Backups
+from tauraft.server.administration.browsing import browse, described
+from tauraft.server.administration.examination import Examination
+from tauraft.server.administration.healing import Healing
+from tauraft.server.administration.members.lookup import member_named
+from tauraft.server.administration.members.membership import MembershipChanges
+from tauraft.server.administration.members.removal_watch import RemovalWatch
+from tauraft.server.administration.members.reservations import Reservations
+from tauraft.server.administration.members.stopping import Stopping
+from tauraft.server.administration.members.transfer import await_successor, transfer_leadership
+from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.recovery import Recovery
+from tauraft.server.administration.waiting import ask_while_leading, must_lead, wait_or_raise
+from tauraft.server.replica import LeaderInfo, Replica, confirm_read
+from tauraft.server.sql.recorder import as_of_from_wire
+from tauraft.server.state_machine import levels
+from tauraft.util.addresses import meant_peer_id
+from tauraft.util.names import is_bundled
+
+ANSWER_TIMEOUT_S: Final = 5.0
+ALONE: Final = Surroundings()
+
+
+class Administration:
+    """Handles the requests to one replica. Run ``run`` as a task, and call ``close`` before closing the replica."""
+
+    def __init__(self, replica: Replica, around: Surroundings = ALONE) -> None:
+        self._replica, self._around = replica, around
+        self.backups = Backups(replica, around)
+        reservations = self._reservations = Reservations(replica.clock_ns)
+        self.stopping = Stopping(replica, around, reservations)
+        membership = MembershipChanges(replica, around, reservations)
+        self.add = membership.add
+        self.asked_to_leave = trio.Event()  # set after each attempt of this member to leave; its waiter replaces it
+        healing, examination = Healing(replica, around), Examination(replica, around, reservations)
+        recovery = Recovery(replica, around)
+        self._handlers: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
+            "status": self._status,
+            "members": self._members,
+            "metrics": self._metrics,
+            "keys": self._keys,
+            "add_voter": membership.add_voter,
+            "remove_server": membership.remove_server,
+            "transfer_leadership": self._transfer_leadership,
+            "can_stop": self.stopping.can_stop,
+            "judge_stop": self.stopping.judge,
+            "stop_reservation": self.stopping.reservation,
+            "abandon_upgrade": partial(upgrades.abandon, replica),
+            "resume_plugin": self._resume_plugin,
+            "retire_plugin": self._retire_plugin,
+            "revoke_token": self._revoke_token,
+            "revoke_api_token": self._revoke_api_token,
+            "quota": self._quota,
+            "set_quota": self._set_quota,
+            "evict_history": self._evict_history,
+            "sql": self._sql,
+            "tables": self._tables,
+            "browse": self._browse,
+            "snapshot": self.backups.snapshot,
+            "begin_backup": self.backups.begin,
+            "read_backup": self.backups.read,
+            "heal": healing.heal,
+            "keep": healing.keep,
+            "recover": recovery.recover,
+            "await_recovery": recovery.await_recovery,
+            "examine": examination.examine,
+            "examine_all": examination.examine_all,
+            "report_incident": examination.incidents.add,
+        }
+
+    async def run(self) -> None:
+        """Do the background work until this task is cancelled."""
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(self.backups.run)
+            tasks.start_soon(RemovalWatch(self._replica, self._around).run)
+
+    def close(self) -> None:
+        self.backups.close()
+
+    async def call(self, method: str, arguments: dict[str, Any]) -> Any:
+        rule = administration_rule(method)
+        for name, kinds in rule.takes.items():
+            if not isinstance(arguments.get(name), kinds):
+                raise InvalidCommand(
+                    f"the request {method} has an argument of the wrong type, {name}={arguments.get(name)!r:.50}; nothing was done"
+                )
+        for name in ("peer_id", "to"):
+            if isinstance(arguments.get(name), str):
+                arguments = {**arguments, name: meant_peer_id(arguments[name])}
+        if method == "remove_server" and arguments.get("is_leaving") and arguments["peer_id"] == self._replica.peer_id:
+            try:
+                if not self._has_nothing_to_leave():
+                    await self._route(method, arguments)
+                    self._replica.handed_over_at = self._replica.raft.last_index
+                return None
+            finally:  # a request that fails may still take effect
+                self.asked_to_leave.set()
+        return await self._route(method, arguments)
+
+    async def _route(self, method: str, arguments: dict[str, Any]) -> Any:
+        """Handle a request here, or forward it if it is for the leader."""
+        rule = administration_rule(method)
+        if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._around.forward is not None:
+            leader = self._replica.leader
+            if leader is None:
+                raise NoLeader(f"no leader is known, so {method} could not be sent to it; nothing was done")
+            if FORWARDED not in arguments:
+                return await self._forward(leader, method, arguments)
+        return await self._handlers[method](arguments)
+
+    def _has_nothing_to_leave(self) -> bool:
+        """Return whether this member is already removed.
+
+        A replica that has just started has an outdated member list, so it must first have heard from a leader.
+        """
+        replica, raft = self._replica, self._replica.raft
+        return raft.leader is None and replica.has_heard_leader.is_set() and replica.is_removed
+
+    async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
+        """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
+        replica = self._replica
+        assert self._around.forward is not None
+        for name in ("peer_id", "to"):  # a leader with tauraft 0.3.0 or earlier accepts only full peer ids
+            if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
+                arguments = {**arguments, name: member.peer_id}
+        ask = partial(self._around.forward, leader, method, arguments)
+        # A leaving member has little time, and repeats its request by itself.
+        answer = await (ask_while_leading(replica, leader, ask) if arguments.get("is_leaving") else ask())
+        if method == "transfer_leadership":
+            await await_successor(replica, leader.peer_id, arguments.get("to"))
+        elif (method, arguments.get("peer_id")) != ("remove_server", replica.peer_id):
+            with trio.move_on_after(replica.timing.election_s):
+                await confirm_read(replica)
+        return answer
+
+    async def _status(self, arguments: dict[str, Any]) -> Any:
+        return report.status(self._replica) | {"stop_reserved_s": self._reservations.remaining_s()}
+
+    async def _members(self, arguments: dict[str, Any]) -> Any:
+        return report.members(self._replica)
+
+    async def _metrics(self, arguments: dict[str, Any]) -> Any:
+        return [[one.name, one.kind, one.value, one.labels] for one in self._around.measurements()]
+
+    async def _keys(self, arguments: dict[str, Any]) -> Any:
+        """Return one dict for each member, with the names of the encryption keys that the member accepts.
+
+        Each dict has the same fields as ``tauraft.types.MemberKeys``.
+
+        If another member forwarded the request, return only this member's dict.
+        """
+        found: list[dict[str, Any]] = []
+        forward = self._around.forward
+
+        async def ask(member: dict[str, Any]) -> None:
+            about = {"peer_id": member["peer_id"], "host": member["host"], "keys": [], "problem": ""}
+            if member["peer_id"] == self._replica.peer_id:
+                about["keys"] = list(self._around.key_names())
+            elif FORWARDED in arguments or forward is None:
+                return
+            else:
+                about["problem"] = f"it did not answer in {ANSWER_TIMEOUT_S:g} s"
+                with trio.move_on_after(ANSWER_TIMEOUT_S):
+                    try:
+                        at = LeaderInfo(member["peer_id"], tuple(member["addresses"]))
+                        [own] = await forward(at, "keys", arguments)
+                        about["keys"], about["problem"] = own["keys"], ""
+                    except TauraftError as error:
+                        about["problem"] = str(error)
+            found.append(about)
+
+        async with trio.open_nursery() as tasks:
+            for member in report.members(self._replica):
+                tasks.start_soon(ask, member)
+        return sorted(found, key=lambda about: about["peer_id"])
+
+    async def _sql(self, arguments: dict[str, Any]) -> Any:
+        """Run a SQL query. It sees every write that was acknowledged before the call.
+
+        With ``stale``, the query reads this replica's current state instead, which may be behind.
+        """
+        from tauraft.server.sql.database import Question
+
+        seconds = float(arguments.get("timeout") or SQL_TIMEOUT_S)
+        with trio.move_on_after(max(0.0, seconds)) as waited:
+            if not arguments.get("stale"):
+                await confirm_read(self._replica)
+        if waited.cancelled_caught:
+            raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
+        try:
+            parameters, as_of = from_wire(arguments["parameters"]), as_of_from_wire(arguments.get("as_of"))
+        except (ArithmeticError, LookupError, TypeError, ValueError) as error:
+            raise InvalidCommand(f"the query's parameters cannot be read ({error!r:.100}); nothing was run") from error
+        self._replica.machine.must_have_rows()
+        question = Question(arguments["query"], parameters, as_of)
+        told = await self._replica.recorder.ask(question, seconds)
+        return {
+            "columns": list(told.columns),
+            "types": list(told.types),
+            "chunks": list(told.chunks),
+            "applied_index": told.index,
+        }
+
+    async def _tables(self, arguments: dict[str, Any]) -> Any:
+        self._replica.machine.must_have_rows()
+        self._replica.machine.wake_all()
+        return described(self._replica.machine.tables, self._replica.recorder.shapes())
+
+    async def _browse(self, arguments: dict[str, Any]) -> Any:
+        """Return one page of a table from this replica's current state, and the revision of that state.
+
+        Nothing is awaited here, so the state cannot change while the page is read.
+        """
+        wanted = arguments["table"]
+        machine = self._replica.machine
+        machine.must_have_rows()
+        machine.wake_all()
+        for name, shape in self._replica.recorder.shapes().items():
+            if shape.view == wanted:
+                chunks, cursor = browse(
+                    machine.tables[name],
+                    shape,
+                    **{name: arguments[name] for name in CALLS["browse"].takes if name != "table"},
+                )
+                columns = [column for column, _ in shape.columns]
+                return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.revision}
+        raise Refused("no-such-table", f"there is no table {wanted!r:.200}; call cluster.tables() to list the tables")
+
+    async def use_token(self, number: str, expires_s: int, peer_id: str, uses: int, may_vote: bool) -> bool:
+        """Record that ``peer_id`` uses a join token. Return False if the token is used up or revoked.
+
+        Raises ``Unavailable`` or a subclass if the use cannot be committed.
+        """
+        must_lead(self._replica)
+        tokens = self._replica.machine.system.tokens
+        self._replica.propose_system(UseToken(number, expires_s, peer_id, uses, may_vote))
+
+        def is_decided() -> bool:
+            row = tokens.get(number)
+            return row is not None and (peer_id in row.peer_ids or row.is_revoked or len(row.peer_ids) >= uses)
+
+        await wait_or_raise(self._replica, is_decided, 5.0, "the use of the join token is not committed yet")
+        row = tokens.get(number)
+        return row is not None and peer_id in row.peer_ids and not row.is_revoked
+
+    async def _revoke_api_token(self, arguments: dict[str, Any]) -> Any:
+        must_lead(self._replica)
+        if (level := self._replica.machine.level) < levels.REVOKES_TOKENS:
+            raise InvalidCommand(
+                f"revoking an API token needs cluster level {levels.REVOKES_TOKENS}, but this cluster is at level "
+                f"{level}; nothing changed. Upgrade all members first, or rotate the cluster key"
+            )
+        # The record outlasts the token's expiry, because each server judges the expiry by its own clock.
+        await self._revoke_token({"number": arguments["token_id"], "expires_s": KEPT_FOR_GOOD_S})
+
+    async def _revoke_token(self, arguments: dict[str, Any]) -> Any:
+        must_lead(self._replica)
+        number, expires_s = str(arguments["number"]), int(arguments["expires_s"])
+        self._replica.propose_system(UseToken(number, expires_s))
+
+        def is_revoked() -> bool:
+            row = self._replica.machine.system.tokens.get(number)
+            return row is not None and row.is_revoked
+
+        await wait_or_raise(self._replica, is_revoked, 10.0, "the revocation was proposed, and is not committed yet")
+
+    async def _quota(self, arguments: dict[str, Any]) -> Any:
+        return quota.usage(self._replica)
+
+    async def _set_quota(self, arguments: dict[str, Any]) -> Any:
+        must_lead(self._replica)
+        machine = self._replica.machine
+        if machine.level < levels.HAS_QUOTA:
+            why = report.held_back(self._replica) or "try again shortly"
+            raise Refused(
+                "older-members",
+                f"no quota was set, because a quota needs cluster level {levels.HAS_QUOTA}, which the cluster has not "
+                f"reached yet: {why}",
+            )
+        command, before = quota.command_for(self._replica, arguments.get("size", "")), machine.system.quota
+        self._replica.propose_system(command)
+
+        def is_set() -> bool:
+            row = machine.system.quota
+            if row is None or row is before or row.is_automatic != command.is_automatic:
+                return False
+            return row.is_automatic or row.size_bytes == command.size_bytes
+
+        await wait_or_raise(self._replica, is_set, 10.0, "the new quota was proposed, and is not committed yet")
+        return quota.usage(self._replica)
+
+    async def _evict_history(self, arguments: dict[str, Any]) -> Any:
+        """Evict one batch of history, and return whether there may be more."""
+        must_lead(self._replica)
+        machine = self._replica.machine
+        if machine.level < levels.EVICTS_HISTORY:
+            raise Refused(
+                "older-members", f"evicting history needs cluster level {levels.EVICTS_HISTORY}; nothing was done"
+            )
+        planned, before = machine.plan_evictions(machine.tables.size_bytes(), 0), machine.evicted_records
+        if not planned:
+            return False
+        for command in planned:
+            self._replica.propose_system(EvictHistory(command.fsm_name, 0, 0))
+
+        def is_evicted() -> bool:
+            return machine.evicted_records > before or not machine.plan_evictions(1, 0)
+
+        await wait_or_raise(self._replica, is_evicted, 10.0, "the eviction was proposed, and is not committed yet")
+        return True
+
+    async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
+        """Resume a plugin, and return its previous status: "suspended", "retired" or "running"."""
+        must_lead(self._replica)
+        name, system = arguments["name"], self._replica.machine.system
+        if name not in system.manifest and name not in system.retired:
+            raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
+        was = "retired" if name in system.retired else "suspended" if system.manifest[name].suspended else "running"
+        self._replica.propose_system(Resume(name))
+
+        def runs() -> bool:
+            row = system.manifest.get(name)
+            return name not in system.retired if row is None else not row.suspended
+
+        await wait_or_raise(
+            self._replica,
+            runs,
+            10.0,
+            f"the request to resume {name} is not committed yet",
+        )
+        await upgrades.repeat(self._replica, name)
+        return was
+
+    async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
+        """Remove a plugin from the cluster, and ask every member to take a snapshot.
+
+        Until a member has a newer snapshot, it still needs the plugin to replay its log.
+
+        The result is a dict. ``index`` is the log index that the snapshots must include, ``writing`` counts the members
+        that are still writing one, and ``away`` lists those that did not answer. The caller repeats the request with
+        that ``index`` until ``writing`` is 0.
+        """
+        must_lead(self._replica)
+        if arguments["name"] not in self._replica.machine.system.retired:
+            await self._retire(arguments["name"])
+        index = arguments.get("index", self._replica.applied_index)
+        found: dict[str, Any] = {"index": index, "writing": 0, "away": []}
+
+        async def ask(member: dict[str, Any]) -> None:
+            try:
+                with trio.fail_after(ANSWER_TIMEOUT_S):
+                    if member["peer_id"] == self._replica.peer_id:
+                        told = await self.backups.snapshot({"index": index})
+                    elif self._around.forward is None:
+                        return
+                    else:
+                        at = LeaderInfo(member["peer_id"], tuple(member["addresses"]))
+                        told = await self._around.forward(at, "snapshot", {"index": index})
+                found["writing"] += "written" not in told
+            except (TauraftError, trio.TooSlowError):
+                found["away"].append(member["host"] or member["peer_id"])
+
+        async with trio.open_nursery() as tasks:
+            for member in report.members(self._replica):
+                tasks.start_soon(ask, member)
+        return found
+
+    async def _retire(self, name: str) -> None:
+        machine = self._replica.machine
+        active = {fsm.fsm_name: fsm for fsm in machine.active_fsms()}
+        if name not in active:
+            raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
+        if machine.level < levels.RETIRES_PLUGINS:
+            raise Refused(
+                "older-members", f"cannot retire {name} yet, so nothing was done: {report.held_back(self._replica)}"
+            )
+        if is_bundled(name):
+            raise Refused("bundled", f"{name} comes with tauraft and cannot be retired; nothing was done")
+        readers = [reader for reader, fsm in active.items() if any(read.fsm_name == name for read in type(fsm).reads)]
+        if readers:
+            raise Refused(
+                "is-read",
+                f"{', '.join(readers)} reads the tables of {name}, and must be retired first; nothing was done",
+            )
+        self._replica.propose_system(Retire(name))
+        await wait_or_raise(
+            self._replica,
+            lambda: name in machine.system.retired,
+            10.0,
+            f"the request to retire {name} is not committed yet",
+        )
+
+    async def _transfer_leadership(self, arguments: dict[str, Any]) -> Any:
+        await transfer_leadership(self._replica, arguments.get("to"))

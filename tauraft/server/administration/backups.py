@@ -1,0 +1,226 @@
+"""Takes snapshots on request, and serves them to clients as backups (``storage.backup_file``) in chunks.
+
+A backup is the replica's newest snapshot. The client first calls ``begin`` to get a snapshot that includes every
+acknowledged write. Taking a snapshot can take longer than a call's timeout, so the client polls until the snapshot
+exists. The client then calls ``read`` for each chunk. If the client moves to another replica in between, as it does
+when the leader changes, that replica forwards the reads to the original one. The snapshot stays open for ``IDLE_NS``
+after the last call, even if newer ones replace it. If the disk has no space for a snapshot, it is kept in memory.
+"""
+
+from __future__ import annotations
+
+import math
+import posixpath
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from tauraft.errors import InvalidArgument, Overloaded, Refused, Suspended
+from tauraft.limits import BACKUP_PIECE_BYTES
+from tauraft.protocol import FORWARDED
+from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.replica import LeaderInfo, Replica, confirm_read
+from tauraft.server.state_machine import read_header
+from tauraft.storage.file_system import FileSystem
+from tauraft.storage.memory_snapshot import MemorySnapshot
+from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
+
+if TYPE_CHECKING:
+    from tauraft.storage.backup_file import BackupSource
+
+IDLE_NS: Final = 60_000_000_000
+MAX_AT_ONCE: Final = 4  # each open backup can keep an otherwise obsolete snapshot on the disk
+ASK_AGAIN_S: Final = 2.0
+
+
+class Backups:
+    def __init__(self, replica: Replica, around: Surroundings) -> None:
+        self._replica, self._run, self._around = replica, replica.snapshots.run_in_worker, around
+        self._open: dict[bytes, tuple[BackupSource, int]] = {}  # by snapshot id, with the time of the last use
+        self._has_work = trio.Event()
+        self._is_wanted_in_memory = False
+
+    async def run(self) -> None:
+        """Take the snapshots that do not fit on the disk, and close those that no client reads, until cancelled."""
+        while True:
+            with trio.move_on_after(IDLE_NS / 1e9 if self._open else math.inf):
+                await self._has_work.wait()
+            self._has_work = trio.Event()
+            self._close_idle()
+            is_wanted, self._is_wanted_in_memory = self._is_wanted_in_memory, False
+            if is_wanted and self._in_memory() is None:
+                with suppress(SnapshotNotFound):  # the client asks again
+                    snapshot = await self._replica.compaction.take_in_memory()
+                    self._open.setdefault(snapshot.meta.id, (self.source(snapshot), self._replica.clock_ns()))
+
+    async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Open a backup and return ``{"id", "size", "about", "peer_id"}``.
+
+        A backup is read from a snapshot. If the snapshot is not ready yet, the result is only ``{"index"}``, the log
+        index that the snapshot must include. The caller then repeats the request with that index.
+        """
+        replica = self._replica
+        if "index" not in arguments and not self._is_stuck_with_all_writes():
+            await confirm_read(replica)
+        index = self._index_in(arguments)
+        self._close_idle()
+        identifier = self._in_memory()
+        if identifier is None or self._open[identifier][0].reader.meta.index < index:
+            identifier = await self._open_on_disk(index)
+        if identifier is None:
+            return {"index": index}
+        source = self._use(identifier)
+        about = self._about(source.reader)
+        return {"id": identifier, "size": source.size_bytes, "about": about, "peer_id": replica.peer_id}
+
+    def _is_stuck_with_all_writes(self) -> bool:
+        """Return whether this is a sole voter that cannot lead with its full disk, but has applied all that it committed."""
+        replica, raft = self._replica, self._replica.raft
+        return (
+            replica.is_disk_full
+            and raft.membership.voters | raft.membership.outgoing == {replica.me}
+            and replica.applied_index >= max(raft.commit, replica.log_store.last_index)
+        )
+
+    def _in_memory(self) -> bytes | None:
+        """Return the id of the open snapshot that is in memory. There is at most one, because it is a copy of the state."""
+        return next((key for key, (one, _) in self._open.items() if isinstance(one.reader, MemorySnapshot)), None)
+
+    async def _open_on_disk(self, index: int) -> bytes | None:
+        """Open a snapshot that includes the entry ``index``, and return its id. Return None if it is not ready yet."""
+        replica = self._replica
+        try:
+            reader = await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+        except SnapshotNotFound:
+            if replica.compaction.lacks_space and replica.applied_index >= index and not replica.condition.is_in_doubt:
+                self._is_wanted_in_memory = True
+                self._has_work.set()
+            else:
+                self._must_not_be_suspended()
+            return None
+        identifier = reader.meta.id
+        if identifier in self._open:
+            reader.close()
+        elif len(self._open) >= MAX_AT_ONCE:
+            reader.close()
+            raise Overloaded(
+                f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
+            )
+        else:
+            self._open[identifier] = self.source(reader), replica.clock_ns()
+            self._has_work.set()
+        return identifier
+
+    async def snapshot(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Take a snapshot of everything applied so far, and return ``{"written": index}``.
+
+        If the snapshot is not ready yet, return ``{"index": index}``. The caller then repeats the request with that
+        index.
+        """
+        index = self._index_in(arguments)
+        try:
+            reader = await self._replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+        except SnapshotNotFound:
+            self._must_not_be_suspended()
+            return {"index": index}
+        reader.close()
+        return {"written": reader.meta.index}
+
+    def _index_in(self, arguments: dict[str, Any]) -> int:
+        """Return the log index that a snapshot must include, which is by default that of the last applied entry."""
+        index = arguments.get("index", self._replica.applied_index)
+        if type(index) is not int:
+            raise InvalidArgument(
+                f"the log index of a snapshot or backup must be an int, got {type(index).__name__}", option="index"
+            )
+        return index
+
+    def _must_not_be_suspended(self) -> None:
+        if (suspension := self._replica.suspension) is not None:
+            raise Suspended(f"no snapshot was taken: {suspension.reason}") from None
+
+    async def read(self, arguments: dict[str, Any]) -> bytes:
+        identifier, offset = arguments.get("id"), arguments.get("offset")
+        if not isinstance(identifier, bytes) or type(offset) is not int or offset < 0:
+            raise InvalidArgument("reading a backup needs its id (bytes) and an offset of 0 or more", option="id")
+        replica, holder = self._replica, arguments.get("peer_id")
+        forward = self._around.forward
+        if holder != replica.peer_id and isinstance(holder, str) and forward is not None and FORWARDED not in arguments:
+            there: bytes = await forward(LeaderInfo(holder, replica.addresses_of(holder)), "read_backup", arguments)
+            return there
+        source = self._use(identifier)
+        piece: bytes = await self._run(lambda: source.read(offset, BACKUP_PIECE_BYTES))
+        return piece
+
+    async def write_archive(self, files: FileSystem, path: str) -> None:
+        """Write a backup of this dissolved cluster's final state to ``path``. Raises ``OSError`` or ``StorageError``."""
+        replica = self._replica
+        while True:
+            try:
+                source = self.source(await replica.compaction.snapshot_from(replica.applied_index, ASK_AGAIN_S))
+                break
+            except SnapshotNotFound:
+                pass  # the snapshot is still being written
+        try:
+            await self._run(lambda: _write_all(files, path, source))
+        finally:
+            source.close()
+
+    def _use(self, identifier: bytes) -> BackupSource:
+        found = self._open.get(identifier)
+        if found is None:
+            raise Refused(
+                "backup-gone",
+                "the backup is incomplete, because this node no longer has the snapshot that was being copied; start "
+                "the backup again",
+            )
+        self._open[identifier] = found[0], self._replica.clock_ns()
+        return found[0]
+
+    def source(self, reader: SnapshotReader | MemorySnapshot, **more: str) -> BackupSource:
+        """Present an open snapshot as a backup, and add ``more`` to its description."""
+        from tauraft.storage.backup_file import BackupSource
+
+        taken_at_s = read_header(reader.manifest.extra).wall_ns // 1_000_000_000
+        return BackupSource(reader, self._about(reader) | more, taken_at_s)
+
+    def _about(self, reader: SnapshotReader | MemorySnapshot) -> dict[str, Any]:
+        header = read_header(reader.manifest.extra)
+        at = datetime.fromtimestamp(header.wall_ns // 1_000_000_000, UTC)
+        return {
+            "namespace": self._replica.namespace,
+            "cluster_id": self._replica.cluster_id.hex(),
+            "revision": header.revision,
+            "index": reader.meta.index,
+            "at": at.isoformat(),
+            "plugins": header.versions,
+        }
+
+    def _close_idle(self) -> None:
+        now = self._replica.clock_ns()
+        for identifier, (source, used_ns) in list(self._open.items()):
+            if now - used_ns > IDLE_NS:
+                source.close()
+                del self._open[identifier]
+
+    def close(self) -> None:
+        for source, _ in self._open.values():
+            source.close()
+        self._open.clear()
+
+
+def _write_all(files: FileSystem, path: str, source: BackupSource) -> None:
+    """Write the backup to ``path``. The file gets that name only when it is complete and durable."""
+    partial = f"{path}.partial"
+    file = files.open(partial, create=True)
+    try:
+        file.truncate(0)
+        for offset in range(0, source.size_bytes, BACKUP_PIECE_BYTES):
+            file.write(offset, source.read(offset, BACKUP_PIECE_BYTES))
+        file.sync_data()
+    finally:
+        file.close()
+    files.rename(partial, path)
+    files.sync_directory(posixpath.dirname(path))

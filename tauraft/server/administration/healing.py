@@ -1,0 +1,217 @@
+"""Resolves a split brain by keeping the cluster that the operator chose (`tauraft heal`, docs/internals/forming.md).
+
+Any member of either cluster accepts the request, but a member of the discarded cluster carries it out. A member of the
+kept cluster therefore forwards the request. There are two steps:
+
+1. The kept cluster commits ``Keep``, which raises its revision and its ids above the discarded cluster's.
+2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
+   members leave it (``node.participant``).
+
+If a step fails, both clusters keep running, and the operator can run the command again. Each ``Keep`` is numbered and
+the highest number wins, so the new attempt overrides what the failed attempt committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import trio
+
+from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
+from tauraft.fsm import Message
+from tauraft.protocol.system import Dissolve, Keep
+from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.waiting import wait_until
+from tauraft.server.replica import LeaderInfo, Replica, Rival
+from tauraft.server.state_machine import choose_floor, levels
+from tauraft.util.addresses import Contacts
+
+MOST_CONTACTS: Final = 8
+PROPOSE_AGAIN_S: Final = 1.0
+COMMIT_TIMEOUT_S: Final = 8.0
+LOOK_TIMEOUT_S: Final = 3.0
+GREATEST: Final = 1 << 62  # the limit for revisions and decision numbers, safely below an overflow
+SHORTEST_ID: Final = 4  # the shortest prefix of a cluster id that is accepted
+IDS_MAY_REPEAT: Final = (
+    f"the kept cluster is below level {levels.HAS_ID_FLOOR}, so `cluster.ids` may issue ids again that the dissolved "
+    "cluster has issued; skip them with `ids.reserve`"
+)
+AHEAD_OF_THE_CLOCK: Final = (
+    "a clock is or was wrong, and fencing tokens are now ahead of it; if you restore an earlier backup, pass the "
+    "highest token that was issued with --tokens-above"
+)
+
+
+class Healing:
+    def __init__(self, replica: Replica, around: Surroundings) -> None:
+        self._replica, self._around = replica, around
+
+    async def heal(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Keep one cluster and dissolve the others.
+
+        ``arguments`` has these items:
+
+        - ``keep`` is the id of the cluster to keep, or a prefix of that id.
+        - ``contacts`` lists the members of the kept cluster. It is set only when that cluster forwards the request.
+        - ``keep_ids`` makes ``cluster.ids`` continue where it was. By default, the kept cluster's ids jump ahead, so
+          that they do not repeat those of a dissolved cluster.
+
+        Raises ``SplitBrain`` if there are several clusters and ``keep`` is empty. Other failures raise ``Refused`` or
+        ``Unavailable``.
+        """
+        contacts = _contacts(arguments.get("contacts", ()))
+        if not contacts:
+            with trio.move_on_after(LOOK_TIMEOUT_S):  # a node that has just started has not met the other cluster yet
+                await self._around.look_around()
+        own, rivals = self._replica.cluster_id, self._replica.rivals.known()
+        keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
+        keep_ids = bool(arguments.get("keep_ids"))
+        dissolved: list[str] = []
+        warnings: list[str] = []
+        if keep == own:
+            for rival in () if contacts else rivals:
+                request = {"keep": own.hex(), "contacts": self._own_contacts(), "keep_ids": keep_ids}
+                result = await self._ask(rival.contacts, "heal", request)
+                dissolved += result["dissolved"]
+                warnings += result.get("warnings", ())
+                self._replica.rivals.forget(rival.cluster_id)
+        else:
+            known = next((rival.contacts for rival in rivals if rival.cluster_id == keep), ())
+            warnings = await self._dissolve_into(keep, contacts or known, keep_ids=keep_ids)
+            dissolved.append(own.hex())
+        return {"kept": keep.hex(), "dissolved": dissolved} | ({"warnings": warnings} if warnings else {})
+
+    async def keep(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Commit the decision to keep this cluster and discard another one, and return the decision's number.
+
+        When a split brain is healed, a member of the cluster that is to be discarded sends this request.
+        """
+        cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
+        if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
+            raise InvalidArgument(
+                "`tauraft heal` received a malformed request from another node: expected 'number' (at least 1) and "
+                f"'floor' (at least 0) to be ints below 2**62, got {number!r:.50} and {floor!r:.50}; nothing was done",
+                option="number",
+            )
+        if cluster_id != self._replica.cluster_id.hex():
+            raise Refused(
+                "another-cluster",
+                f"the request is for cluster {cluster_id!s:.64}, but this node is in cluster "
+                f"{self._replica.cluster_id.hex()}; nothing was done",
+            )
+        number = max(number, self._newest_number() + 1)
+        raises_ids = self._replica.machine.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
+        await self._decide(Keep(number, self._replica.cluster_id, floor, raises_ids))
+        return {"number": number, "raised_ids": raises_ids}
+
+    def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
+        own = self._replica.cluster_id
+        known = [own, *(rival.cluster_id for rival in rivals)]
+        if not isinstance(said, str):
+            raise InvalidArgument("keep must be a cluster id as a str", option="keep")
+        if is_passed_on:
+            return _cluster_id(said)
+        if not said and len(known) > 1:
+            raise SplitBrain(
+                f"there are {len(known)} clusters of this name with data: {', '.join(one.hex() for one in known)}; nothing was done: "
+                "choose the one to keep with --keep",
+                clusters=tuple(one.hex() for one in known),
+            )
+        found = [one for one in known if not said or (len(said) >= SHORTEST_ID and one.hex().startswith(said.lower()))]
+        if len(found) != 1:
+            raise Refused(
+                "no-such-cluster",
+                f"{said!r} is not the id of a cluster that this node knows ({', '.join(one.hex() for one in known)}); "
+                "nothing was done. To see the other cluster's id, run `tauraft status` on one of its nodes",
+            )
+        return found[0]
+
+    def _own_contacts(self) -> Contacts:
+        replica = self._replica
+        others = sorted({member.peer_id for member in replica.raft.membership.all_members()} - {replica.peer_id})
+        return tuple((peer_id, replica.addresses_of(peer_id)) for peer_id in [replica.peer_id, *others][:MOST_CONTACTS])
+
+    async def _ask(self, contacts: Contacts, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Send a request to the members of another cluster in turn, and return the first answer."""
+        forward, why = self._around.forward, "none is known"
+        for peer_id, addresses in contacts if forward is not None else ():
+            assert forward is not None
+            try:
+                told: dict[str, Any] = await forward(LeaderInfo(peer_id, addresses), method, arguments)
+                return told
+            except Unavailable as error:
+                why = str(error)
+        raise Unavailable(
+            f"no member of the other cluster completed the request ({why}). Check that both clusters have a leader, and "
+            "run this again. If the cluster to discard cannot elect a leader, stop its nodes and run "
+            "`tauraft set-aside` on each instead. Fencing tokens and ids may then repeat, unless you also stop the "
+            "kept cluster and run `tauraft recover` on it"
+        )
+
+    async def _dissolve_into(self, keep: bytes, contacts: Contacts, *, keep_ids: bool) -> list[str]:
+        """End this cluster, so that its nodes join the cluster whose id is ``keep``.
+
+        Return warnings for the operator if fencing tokens or ``cluster.ids`` values could be issued a second time.
+        """
+        machine = self._replica.machine
+        floor = choose_floor(machine.revision, self._replica.clock.wall_ns(), machine.wall_ns)
+        request = {
+            "cluster_id": keep.hex(),
+            "number": self._newest_number() + 1,
+            "floor": floor.revision,
+            "keep_ids": keep_ids,
+        }
+        kept = await self._ask(contacts, "keep", request)
+        number = kept["number"]
+        await self._decide(Keep(number, keep, 0))
+        await self._commit(Dissolve(keep, contacts, number), lambda: machine.ending is not None)
+        warnings = [] if keep_ids or kept.get("raised_ids") else [IDS_MAY_REPEAT]
+        return warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
+
+    def _newest_number(self) -> int:
+        newest = self._replica.machine.system.decisions.get(0)
+        return 0 if newest is None else newest.number
+
+    async def _decide(self, command: Keep) -> None:
+        decisions = self._replica.machine.system.decisions
+        wanted = command.number, command.cluster_id
+
+        def newest() -> tuple[int, bytes]:
+            found = decisions.get(0)
+            return (0, b"") if found is None else (found.number, found.cluster_id)
+
+        await self._commit(command, lambda: newest() >= wanted)
+        if newest() != wanted:
+            raise Refused(
+                "overtaken",
+                "another `tauraft heal` is in progress, so this command stopped without discarding a cluster; check "
+                "the result with `tauraft status`",
+            )
+
+    async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:
+        replica = self._replica
+        with trio.move_on_after(COMMIT_TIMEOUT_S):
+            while not is_done():
+                if replica.machine.ending is not None:
+                    raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
+                replica.propose_system(command)
+                await wait_until(replica, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal
+        if not is_done():
+            raise Unavailable(
+                "the choice of which cluster to keep is not committed yet; check `tauraft status`, and run this again"
+            )
+
+
+def _cluster_id(said: str) -> bytes:
+    try:
+        return bytes.fromhex(said)
+    except ValueError as error:
+        raise InvalidArgument(f"{said!r} is not a cluster id: expected hexadecimal digits", option="keep") from error
+
+
+def _contacts(said: Any) -> Contacts:
+    try:
+        return tuple((str(peer_id), tuple(map(str, addresses))) for peer_id, addresses in said)[:MOST_CONTACTS]
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument("contacts must be pairs of a peer id and its addresses", option="contacts") from error

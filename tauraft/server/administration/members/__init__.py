@@ -1,0 +1,1 @@
+"""Adds, removes and stops members, and transfers leadership, without risking the quorum."""

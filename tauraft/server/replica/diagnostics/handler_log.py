@@ -1,0 +1,36 @@
+"""Writes the messages that handlers pass to ``context.log``, and throttles those of the queues.
+
+The queues warn about single puts, which a producer may repeat thousands of times a second. Their state machine cannot
+remember what it has logged without changing the replicated state, so the leader remembers it here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from tauraft.util.logs import get_logger
+
+THROTTLED_PLUGIN: Final = "tauraft.queues"
+PERIOD_NS: Final = 3_600 * 1_000_000_000
+MAX_MESSAGES: Final = 100  # different messages in one period
+
+
+class HandlerLog:
+    """Logs the messages of one replica's handlers. A throttled message is written at most once in each period."""
+
+    def __init__(self, namespace: str | None, now_ns: Callable[[], int]) -> None:
+        self._namespace, self._now_ns = namespace, now_ns
+        self._written: set[str] = set()
+        self._period_began_ns = 0
+
+    def write(self, plugin: str, severity: int, message: str) -> None:
+        if plugin == THROTTLED_PLUGIN:
+            if not self._written or self._now_ns() - self._period_began_ns >= PERIOD_NS:
+                self._written, self._period_began_ns = set(), self._now_ns()
+            if message in self._written or len(self._written) == MAX_MESSAGES:
+                return
+            self._written.add(message)
+            omitted = "further warnings about queues" if len(self._written) == MAX_MESSAGES else "repeats"
+            message += f" ({omitted} are not logged for up to an hour)"
+        get_logger(plugin).log(severity, "%s: %s", self._namespace, message)

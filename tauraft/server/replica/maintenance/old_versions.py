@@ -1,0 +1,142 @@
+"""Frees a replica from the classes of plugin versions that the cluster no longer runs (SAFETY 62).
+
+Replaying the log across an upgrade needs the old version's class, and so does loading an earlier snapshot. After an
+upgrade, a replica therefore takes two snapshots, and discards its log up to the first one. The first is the fallback in
+case the second is damaged. Earlier snapshots can no longer be loaded, because the log does not reach back to them. The
+discarded entries can no longer be sent to a new member either.
+
+The same happens after a plugin is retired, and after an upgrade has failed. The plugin's author will fix a failed
+upgrade in place, and a replay with the fixed code would then succeed where the other members failed.
+
+None of this is replicated or stored. After a restart, the replica works out from its snapshots' headers what is left to
+do. The members share the result (``OldVersions.cleared``) in their health frames, for the status to show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import trio
+
+from tauraft.core import Index
+from tauraft.errors import TauraftError
+from tauraft.server.replica.stored_log import StoredLog
+from tauraft.server.state_machine import Machine, read_header
+from tauraft.storage.snapshot_store import Manifest
+from tauraft.util.names import is_bundled
+
+if TYPE_CHECKING:
+    from tauraft.server.replica.replica import Replica
+
+RETIRED: Final = 0  # stands for the version of a retired plugin
+STEP_PAUSE_S: Final = 0.2
+Versions: TypeAlias = Mapping[str, int]  # by the name of the plugin
+
+
+def versions_of(machine: Machine) -> Versions:
+    """Return the active version of each plugin, or ``RETIRED``. Bundled plugins never lose a class, and are left out."""
+    system = machine.system
+    found = dict.fromkeys(system.retired, RETIRED) | {name: row.version for name, row in system.manifest.items()}
+    return {name: version for name, version in found.items() if not is_bundled(name)}
+
+
+class OldVersions:
+    """Tracks up to which entry a replica's log may need old plugin code, and gets that part of the log discarded.
+
+    All methods are called in the engine's event loop.
+    """
+
+    def __init__(self, replica: Replica, log: StoredLog) -> None:
+        # The plugins that have been upgraded or retired, and for which this replica needs no other version any more.
+        self.cleared: Versions = {}
+        self._replica, self._machine, self._log = replica, replica.machine, log
+        self._generation = self._machine.generation
+        self._rows: list[object] = []  # the system rows from which the next two attributes were derived
+        self._versions = versions_of(self._machine)
+        self._failures = self._failed_trials()
+        self._needed_through: dict[str, Index] = {}  # the last entry that may need old code of each plugin
+        self._snapshots: set[Index] = set()  # the indexes of the snapshots that were seen while there was work to do
+        self._is_working = False
+
+    def start(self) -> None:
+        """Resume what an earlier process left undone. Call this when the replica runs, before it applies an entry."""
+        newest = self._log.snapshot.index
+        if changed := [name for name, version in self._versions.items() if version != 1]:
+            stored = [one for one in self._replica.snapshots.stored() if one.meta.index <= newest]
+            self._snapshots = {one.meta.index for one in stored}
+            for name in changed:
+                # The entries before the oldest snapshot with this version are unknown, so assume the worst of them.
+                self._needed_through[name] = newest
+                for manifest in stored:
+                    if _version_in(manifest, name) != self._versions[name]:
+                        break
+                    self._needed_through[name] = manifest.meta.index
+        # A new trial erases the record of a failed upgrade, so any trial may stand for one.
+        self._needed_through |= dict.fromkeys(self._machine.system.trials, newest)
+        self._update()
+
+    def applied(self) -> None:
+        """Check whether the entry or snapshot that was just applied has changed the version of a plugin."""
+        machine, system = self._machine, self._machine.system
+        # This runs for every entry, and ``dict.values`` is much faster than the tables' own method, which sorts.
+        rows = [machine.generation, *dict.values(system.manifest.rows), *dict.values(system.trials.rows)]
+        if rows == self._rows:
+            return
+        versions, failures = versions_of(machine), self._failed_trials()
+        changed = {name for name, version in versions.items() if self._versions.get(name, version) != version}
+        changed |= {name for name, _ in failures - self._failures}
+        if machine.generation != self._generation:  # a snapshot has replaced entries that this replica never applied
+            changed |= {name for name, version in versions.items() if version != 1 and name not in self._versions}
+            changed |= set(system.trials)
+        self._rows, self._generation, self._versions, self._failures = rows, machine.generation, versions, failures
+        self._needed_through |= dict.fromkeys(changed, machine.applied_index)
+        self._update()
+
+    def _failed_trials(self) -> set[tuple[str, int]]:
+        return {(name, trial.number) for name, trial in self._machine.system.trials.items() if trial.failure}
+
+    def _update(self) -> None:
+        """Publish which plugins are cleared, and start the background task if some are not."""
+        replica, first = self._replica, self._log.store.first_index
+        needed = self._needed_through = {name: last for name, last in self._needed_through.items() if last >= first}
+        cleared = {name: version for name, version in self._versions.items() if version != 1 and name not in needed}
+        replica.compaction.owed_index = max(needed.values(), default=0)
+        if cleared != self.cleared:
+            self.cleared = cleared
+            replica.health.report_soon()
+            replica.wake()
+        if needed and not self._is_working and replica.snapshots.spawn is not None:
+            self._is_working = True
+            replica.snapshots.spawn(self._work)
+
+    async def _work(self) -> None:
+        while self._needed_through:
+            if self._has_reliable_rows():
+                await self._step(max(self._needed_through.values()))
+            self._update()
+            await trio.sleep(STEP_PAUSE_S)
+        self._is_working = False
+        self._snapshots.clear()
+
+    def _has_reliable_rows(self) -> bool:
+        return self._replica.condition.may_drop_old_versions
+
+    async def _step(self, needed_through: Index) -> None:
+        replica, newest = self._replica, self._log.snapshot.index
+        self._snapshots.add(newest)
+        if fallbacks := [index for index in self._snapshots if needed_through <= index < newest]:
+            replica.compaction.discard_through(min(fallbacks))
+        elif self._machine.applied_index > newest:
+            await replica.compaction.take_soon()
+        else:
+            # The second snapshot needs a later entry. In an idle cluster, a repeated announcement provides one.
+            with suppress(TauraftError):  # there is no leader, or the queue is full
+                replica.propose_system(replica.upkeep.announcement())
+            await trio.sleep(STEP_PAUSE_S)
+
+
+def _version_in(manifest: Manifest, name: str) -> int:
+    """Return the plugin's active version in a snapshot. During a migration, a later item names the coming version."""
+    return next((version for fsm, version, *_ in read_header(manifest.extra).active if fsm == name), RETIRED)

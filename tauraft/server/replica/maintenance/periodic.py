@@ -1,0 +1,272 @@
+"""Decides which periodic maintenance a replica has to do. It is consulted at each tick.
+
+Every replica announces its addresses and supported plugins, and takes part in trial upgrades. The leader also activates
+plugins (``upgrades``), records which members are dead, and deletes the rows of former members.
+``membership`` decides on changes of the membership.
+
+This module does no I/O. Its method ``commands`` reads the applied state and Raft's state, and returns the commands that
+are due. The replica then proposes them. A task stays due until the applied state shows that it is done, so a lost
+proposal is retried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from tauraft.core import Member, Raft
+from tauraft.fsm import Message
+from tauraft.protocol.system import Activate, Announce, Describe, ForgetMember, Resume
+from tauraft.records import dataclass
+from tauraft.server.replica.maintenance.absences import Absences
+from tauraft.server.replica.maintenance.quota_keeper import QuotaKeeper
+from tauraft.server.replica.maintenance.upgrades import Upgrades
+from tauraft.server.state_machine import AWAITED, Machine, ReplicaRow, encode_fields, levels
+from tauraft.util.names import SYSTEM
+
+REPEAT_TICKS: Final = 10  # ticks before a proposal is retried
+FIRST_ACTIVATION_TICKS: Final = 50  # how long a new cluster waits for a founder that has not announced its plugins
+SETTLE_TICKS: Final = 10  # how long a new leader of an existing cluster delays commands while a plugin is activated
+STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """The addresses, host and disk that a replica announces to the cluster."""
+
+    addresses: tuple[str, ...]
+    host: str
+    machine_id: str
+    disk: str
+    label: str = ""
+
+
+class Upkeep:
+    """Decides which maintenance commands one replica should propose.
+
+    ``max_level`` is the highest cluster level (the version of the replicated behaviour) that this member offers to run.
+    The cluster cannot move to a higher level than that.
+    """
+
+    def __init__(
+        self,
+        me: Member,
+        raft: Raft,
+        machine: Machine,
+        upgrades: Upgrades,
+        quota_keeper: QuotaKeeper,
+        absences: Absences,
+        whereabouts: Whereabouts,
+        fields: Iterable[bytes],
+        max_level: int | None = None,
+    ) -> None:
+        self.whereabouts = whereabouts
+        self.is_settled = False  # for a leader: its plugins are active, and commands are accepted
+        self._me, self._raft, self._machine, self._upgrades = me, raft, machine, upgrades
+        self._offers = upgrades.offers
+        self._registry, self._absences, self._quota_keeper = machine.registry, absences, quota_keeper
+        self._fields = encode_fields(fields)
+        self._max_level = max_level or machine.registry.newest_level
+        self._ticks = self._leading_since = self._stopped_at = 0
+        self._proposed_at: dict[Message[Any], int] = {}
+        self._announced: object = None  # the last row found to be up to date
+        # The inputs of the last check that found nothing to activate.
+        self._none_due_at: object = None
+        self._all_described_at: object = None  # the inputs of the last check that found no schema to store
+        # (applied index, is leader) at the last check that found no schema to store.
+        self._none_to_describe_at: tuple[int, bool] | None = None
+        self._awaits_plugins = False
+
+    def tick(self) -> None:
+        self._ticks += 1
+
+    def begin_leading(self) -> None:
+        self._leading_since = self._ticks
+        self._proposed_at.clear()
+        self.is_settled = False
+        self._absences.reset()
+
+    def stop_applying(self) -> None:
+        self._stopped_at = self._ticks
+
+    def commands(self) -> list[Message[Any]]:
+        """Return the maintenance commands to propose now.
+
+        The same command is returned at most once per ``REPEAT_TICKS``, unless it was passed to ``not_proposed``.
+        """
+        row = self._machine.system.replicas.get(self._me.peer_id)
+        due: list[Message[Any]] = [] if row is not None and self._announces(row) else [self.announcement()]
+        self._awaits_plugins = bool(due)
+        due += self._upgrades.member_commands()
+        if self._raft.is_leader:
+            activations = self._due_activations()
+            self._awaits_plugins |= any(isinstance(step, Activate | Resume) for step in activations)
+            due += activations
+            due += self._former_members()
+            due += self._absences.commands()
+        descriptions = self._due_descriptions()
+        self._awaits_plugins |= bool(descriptions)
+        # Until an entry of this term is applied, the log may already contain these commands.
+        if descriptions and self._machine.applied_term == self._raft.term:
+            due += descriptions
+        due += self._quota_keeper.commands()
+        if not self.is_settled:
+            self._awaits_plugins |= self._quota_keeper.awaits_first_quota
+        return self._patiently(due) if due else due
+
+    @property
+    def needs_ticks(self) -> bool:
+        """Whether the replica must keep polling ``commands`` even while the cluster is idle.
+
+        That is so while maintenance work is unfinished, such as the activation of a plugin.
+        """
+        system = self._machine.system
+        row = system.replicas.rows.get(self._me.peer_id)
+        is_busy = self._awaits_plugins or bool(system.trials.rows) or self._quota_keeper.needs_ticks
+        return is_busy or row is None or not self._announces(row)
+
+    def commands_while_stopped(self) -> list[Message[Any]]:
+        """Return the commands to propose while this replica has stopped applying entries.
+
+        The only such command is ``Announce``, which tells the cluster this member's addresses and plugin versions. A
+        stopped replica cannot see whether the command took effect, so it repeats the command at long intervals.
+        """
+        is_due = (self._ticks - self._stopped_at) % STOPPED_ANNOUNCEMENT_TICKS == 1
+        return self._patiently([self.announcement()]) if is_due else []
+
+    def not_proposed(self, command: Message[Any]) -> None:
+        """Record that ``command`` could not be proposed, so that it is due again at the next tick."""
+        self._proposed_at.pop(command, None)
+
+    def _patiently(self, commands: list[Message[Any]]) -> list[Message[Any]]:
+        self._proposed_at = {
+            command: ticks for command, ticks in self._proposed_at.items() if self._ticks - ticks < REPEAT_TICKS
+        }
+        due = [command for command in commands if command not in self._proposed_at]
+        self._proposed_at.update(dict.fromkeys(due, self._ticks))
+        return due
+
+    def _announces(self, row: ReplicaRow) -> bool:
+        """Return whether ``row`` holds this replica's current details, such as its addresses and plugin versions.
+
+        A match is cached, because this runs at every tick.
+        """
+        present = row, self.whereabouts, self._machine.level, self._offers.limits()
+        if present != self._announced:
+            if row != ReplicaRow.of(self.announcement()):
+                return False
+            self._announced = present
+        return True
+
+    @property
+    def _offered_level(self) -> int:
+        return max(min(self._max_level, self._registry.newest_level), self._machine.level)
+
+    def announcement(self) -> Announce:
+        at, me = self.whereabouts, self._me
+        supported = self._offers.own() + levels.announced(self._offered_level)
+        label = at.label if self._machine.level >= levels.HAS_LABELS else ""
+        held = tuple(self._offers.max_versions.items()) if self._machine.level >= levels.ROLLS_BACK else ()
+        return Announce(
+            me.peer_id, me.incarnation, at.addresses, at.host, at.machine_id, at.disk, supported, self._fields, label, held,
+        )  # fmt: skip
+
+    def _due_activations(self) -> list[Message[Any]]:
+        """Return the commands that move the cluster level and the plugin versions forward.
+
+        The cluster level is raised to the highest level that all members support. Each plugin goes through the versions
+        that the members offer (SAFETY 93), in order.
+        """
+        has_waited = self._ticks - self._leading_since > FIRST_ACTIVATION_TICKS
+        looked_at = self._machine.applied_index, self._raft.membership, has_waited, self._offers.dead_learners()
+        if looked_at == self._none_due_at:
+            return []
+        due = [*self._due_level(), *self._upgrades.leader_commands(self._ticks, has_waited), *self._due_resumptions()]
+        if not due and not self._upgrades.awaits_retrial:
+            self._none_due_at = looked_at
+        return due
+
+    def _former_members(self) -> list[ForgetMember]:
+        """Return a ``ForgetMember`` command for each former member that still has rows in the state.
+
+        A former member was either removed, or belonged to the original cluster before a backup was restored.
+        """
+        machine = self._machine
+        if machine.level < levels.FORGETS_MEMBERS:
+            return []
+        members = self._raft.membership.all_members() | machine.membership.all_members()
+        known = {*machine.system.replicas.rows, *machine.system.memory.rows, *machine.system.absences.rows}
+        return [ForgetMember(peer_id) for peer_id in sorted(known - {member.peer_id for member in members})]
+
+    def _due_descriptions(self) -> list[Describe]:
+        """Return a ``Describe`` command for each plugin whose installed schema adds something to the stored schema.
+
+        Only the leader proposes a plugin's first schema, because every member would otherwise send the same command.
+        Any member may propose an addition, because it may be the only one with the newer code. Additions that come with
+        a later version of the plugin wait for that version (SAFETY 94).
+        """
+        machine, system = self._machine, self._machine.system
+        checked_at = machine.applied_index, self._raft.is_leader
+        if machine.level < levels.KEEPS_SCHEMAS or checked_at == self._none_to_describe_at:
+            return []
+        # Skip the schema comparison if the rows of both tables are unchanged, as they are after most entries.
+        # ``dict.values`` is used because the tables' own ``values`` method sorts, which takes ten times as long.
+        looked_at = self._raft.is_leader, [*dict.values(system.manifest.rows), *dict.values(system.schemas.rows)]
+        if looked_at == self._all_described_at:
+            self._none_to_describe_at = checked_at
+            return []
+        outdated = machine.outdated_plugins()
+        due = [
+            command
+            for name, active in system.manifest.items()
+            if (name not in outdated if name in system.schemas else self._raft.is_leader)
+            if (command := self._registry.addition_to(name, active.version, system.schemas.get(name), machine.level))
+            is not None
+        ]
+        if not due:
+            self._all_described_at = looked_at
+        return due
+
+    def _due_level(self) -> list[Activate]:
+        """Return a command that raises the cluster level, if all members support a higher one.
+
+        Learners count too, because a learner that could not run the new level would stop serving its clients. This
+        replica's own row may be that of an earlier process, which supported more.
+        """
+        rows = [self._offers.row_of(member) for member in self._raft.membership.all_members()]
+        level = min(self._offered_level, *(1 if row is None else levels.newest_of(row.supported) for row in rows))
+        return [Activate(SYSTEM, level, levels.DIGEST, "tauraft")] if level > self._machine.level else []
+
+    def _due_resumptions(self) -> list[Resume]:
+        """Return a ``Resume`` command for each plugin that was suspended when a backup was restored.
+
+        If a plugin is not installed in the process that restores a backup, the plugin's data is kept and the plugin is
+        suspended. This replica could not have loaded that data without the plugin, so the plugin is installed here.
+        """
+        return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
+
+    def settles(self) -> bool:
+        """Return True at the moment when a new leader becomes ready for client commands, and False before and after.
+
+        Client commands are held back until the plugins are active, because they would otherwise be refused for a
+        missing plugin. In a new cluster, this wait has no time limit. In an existing cluster, it lasts at most
+        ``SETTLE_TICKS``, so that an activation that keeps failing cannot block clients forever.
+
+        Call this after ``self.commands()``.
+        """
+        machine = self._machine
+        if self.is_settled or (not machine.active_fsms() and not machine.system.trials and self._registry.supported()):
+            return False
+        self.is_settled = not self._awaits_plugins or self._ticks - self._leading_since > SETTLE_TICKS
+        return self.is_settled
+
+    def runs_all(self, member: Member) -> bool:
+        """Return whether ``member`` supports the active version of every plugin.
+
+        A member that lacks a plugin can vote but cannot lead.
+        """
+        row = self._machine.system.replicas.get(member.peer_id)
+        return row is not None and all(
+            (name, active.version, active.digest) in row.supported
+            for name, active in self._machine.system.manifest.items()
+        )

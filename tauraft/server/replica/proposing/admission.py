@@ -1,0 +1,138 @@
+"""Validates each command before it enters the log, including those forwarded by other replicas (SAFETY 29, 39, 43)."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgpack
+
+from tauraft.errors import InvalidCommand
+from tauraft.fsm import Message
+from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
+from tauraft.keys import Rank
+from tauraft.limits import MAX_COMMAND_BYTES
+from tauraft.protocol import delegation
+from tauraft.protocol.system import UNATTENDED
+from tauraft.server.replica.authority import Authority, refusal, refused_to
+from tauraft.server.state_machine import Item, Machine, decode_fields, levels
+
+LARGE_BYTES: Final = 64 << 10
+
+
+class Admission:
+    def __init__(self, machine: Machine, authority: Authority | None) -> None:
+        self._machine, self._registry = machine, machine.registry
+        self.fields = machine.registry.fields()  # the fields of every message type in this tauraft version
+        self._not_shared: set[tuple[str, str, str]] = set()  # the fields that some member cannot read
+        self._levels = machine.registry.field_levels()
+        self._message_levels = machine.registry.message_levels()
+        self._authority = authority  # asks plugins whether a command is allowed
+
+    def admit(self, item: Item) -> Item:
+        """Validate a command, and return it together with its decoded message.
+
+        Raise ``InvalidCommand`` if it is invalid, and ``Refused`` if the client's key lacks the necessary privileges.
+
+        The leader later applies the decoded message, as the other replicas do. It must not apply the caller's original
+        object, which may have an int where a float is declared, or a dict that the caller keeps changing (SAFETY 39).
+        """
+        if self._machine.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
+            with at_level(self._machine.level):
+                return self.admit(item)
+        if len(item.payload) > MAX_COMMAND_BYTES:
+            raise InvalidCommand(
+                f"the command has {len(item.payload)} bytes, but the limit is {MAX_COMMAND_BYTES}; nothing changed"
+            )
+        message = self._registry.decode(item.payload)
+        if not item.session and not isinstance(message, UNATTENDED):
+            raise InvalidCommand(
+                f"the command {message.fsm}/{message.tag} needs a session, but was sent without one; nothing changed"
+            )
+        self._check_readable(item.payload, message)
+        if message.by_operator:
+            self._must_be_operators(item, message, message)
+        for part, decoded in self._registry.check_parts(message) if message.encoded_parts else ():
+            self._check_readable(part, decoded)
+            if decoded.by_operator:
+                self._must_be_operators(item, message, decoded)
+        # Do not keep the decoded form of a large message, which would double its memory use. It is decoded again when
+        # it is applied.
+        is_kept = not item.session or len(item.payload) <= LARGE_BYTES
+        return Item(
+            item.session,
+            item.sequence,
+            item.acked_below,
+            item.wait_ns,
+            item.payload,
+            message if is_kept else None,
+            item.kept,
+        )
+
+    def admit_forwarded(self, sender: str, item: Item) -> Item:
+        """Validate and authorize a command forwarded by another replica.
+
+        Raise ``InvalidCommand`` or ``Refused`` to reject it.
+        """
+        admitted = self.admit(item)
+        if self._authority is not None:
+            session = self._machine.sessions.get(item.session)
+            client, rank = (sender, Rank.MEMBER) if session is None else (session.peer_id, session.rank)
+            forbidden = refusal(self._authority, self._registry.decode, client, rank, "submit", item.payload)
+            if forbidden is not None:
+                raise forbidden
+        return admitted
+
+    def _must_be_operators(self, item: Item, whole: Message[Any], message: Message[Any]) -> None:
+        """Raise ``Refused`` unless the command ``whole`` was sent with operator privileges.
+
+        ``message`` is the operator-only command, which is either ``whole`` itself or nested in it.
+        """
+        session = self._machine.sessions.get(item.session)
+        # A new leader may not have applied the entry that opened the session yet. In that case, rely on the check that
+        # the forwarding replica has made.
+        rank = None if session is None else session.rank
+        if isinstance(whole, delegation.RunFor):
+            rank = whole.rank  # the state machine refuses ``RunFor`` unless a member's session sent it
+        refused = None if rank is None else refused_to(rank, f"{message.fsm}/{message.tag}")
+        if refused is not None:
+            raise refused
+
+    def _check_readable(self, payload: bytes, message: Message[Any]) -> None:
+        """Reject a command if some member's older tauraft version cannot read it, or one of the fields that it uses.
+
+        This includes the version to which a member may still be rolled back. See docs/internals/releases.md.
+        """
+        level = self._machine.level
+        if self._not_shared or level < levels.NEWEST:
+            fsm, tag, fields = msgpack.unpackb(payload)
+            if (needed := self._message_levels.get((fsm, tag), level)) > level:
+                raise InvalidCommand(
+                    f"the command {fsm}/{tag} needs cluster level {needed}, but this cluster is at level {level}; "
+                    "nothing changed. Upgrade all members first"
+                )
+            for name in fields:
+                if (fsm, tag, name) in self._not_shared or self._levels.get((fsm, tag, name), level) > level:
+                    raise InvalidCommand(
+                        f"the command {fsm}/{tag} uses the field {name}, which some members do not support yet; "
+                        "nothing changed. Upgrade all members first"
+                    )
+        if message.fsm in self._registry.upgradable and message.fsm in self._machine.outdated_plugins():
+            self._check_rollback(payload, message)
+
+    def _check_rollback(self, payload: bytes, message: Message[Any]) -> None:
+        """Reject a message that a plugin's previous package could not read, until the upgrade is final (SAFETY 94)."""
+        # A leader with the previous package would drop the message, and its sender would wait in vain.
+        if problem := self._machine.why_too_new(message, payload):
+            held = self._machine.system.why_held(message.fsm)
+            advice = held or "`tauraft status` says what the next version is waiting for"
+            raise InvalidCommand(f"{problem}; nothing changed. {advice}")
+
+    def members_changed(self) -> None:
+        """Recompute which message fields all members can read.
+
+        Call this when the membership changes or a member announces the fields that it knows.
+        """
+        replicas = self._machine.system.replicas
+        rows = [replicas.get(m.peer_id) for m in self._machine.membership.all_members()]
+        known = [decode_fields(said) for said in {row.fields for row in rows if row is not None} if said is not None]
+        self._not_shared = {field for digest, field in self.fields.items() if any(digest not in one for one in known)}

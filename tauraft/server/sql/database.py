@@ -1,0 +1,517 @@
+"""An in-memory DuckDB copy of the state and its history. It is created for the first SQL query and never saved.
+
+The database has two tables:
+
+- ``internal.state (view, key, value)`` holds each row of each plugin table, as JSON.
+- ``internal.recent (revision, at, view, key, old, new)`` holds the latest row changes. Older changes are read from the
+  *sealed* history files, which are the ones that are full and have been converted to Parquet.
+
+Users query views of these tables: ``<fsm>_<table>`` for each plugin table, ``history`` for the changes, and any views
+that plugins declare in ``sql_views``.
+
+To use it, load rows and changes as lines of text in the format of ``sql.history`` (``load_rows``, ``add_changes``).
+Then run a query with ``cursor().run``. Queries may run concurrently, but writes must come from one thread at a time.
+
+``as_of`` computes a past state by undoing the later changes. It can therefore go back only to the most recent gap in
+the history.
+
+Queries cannot change anything. Only a single SELECT (or its EXPLAIN) is accepted, and it runs in a read-only
+transaction. DuckDB's configuration is locked, and it cannot load extensions, see Python variables or open any files but
+the history files. ``sql.process`` adds further limits.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
+from tauraft.limits import MAX_RESULT_BYTES, SQL_MEMORY_BYTES
+from tauraft.protocol.sql_values import pack_rows
+from tauraft.records import dataclass
+from tauraft.server.sql.columns import identifier, literal
+from tauraft.server.sql.history import HEAD, RESHAPED
+
+if TYPE_CHECKING:
+    import duckdb
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MAX_ROWS = 100_000
+# DuckDB receives text in pieces of about this size, and splits them into lines without holding the GIL. Loading 4,096
+# lines takes 7 ms, during which other threads wait at most 2 ms.
+_PIECE_BYTES = 512 << 10
+_CHUNK_ROWS = 500
+_THREADS = 2
+_ROW_BYTES = 50  # what a row of the state takes besides its key and value
+_MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not convert, whatever its size
+_TEXTS = "SELECT string_split(line, chr(9)) AS f FROM (SELECT unnest(string_split($lines, chr(10))) AS line) WHERE line <> ''"
+_CHANGES = f"""
+    SELECT CAST(f[1] AS UBIGINT) AS revision, CAST(f[2] AS BIGINT) AS "at", f[3] AS view, f[4] AS key,
+        nullif(f[5], '') AS old, nullif(f[6], '') AS new
+    FROM ({_TEXTS}) WHERE f[3] <> '{HEAD}'
+"""
+_TABLES = """
+    CREATE SCHEMA internal;
+    CREATE TABLE internal.state (view VARCHAR, key VARCHAR, value VARCHAR);
+    CREATE TABLE internal.recent (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
+    CREATE TABLE internal.stand (revision UBIGINT, "index" UBIGINT, oldest UBIGINT, oldest_at BIGINT);
+    INSERT INTO internal.stand VALUES (0, 0, 0, NULL);
+    CREATE TEMP TABLE incoming (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
+    CREATE TEMP TABLE latest (view VARCHAR, key VARCHAR, value VARCHAR);
+"""
+_UPDATE = """
+    INSERT INTO latest SELECT view, key, arg_max_null(new, revision) FROM incoming GROUP BY view, key;
+    DELETE FROM internal.state USING latest WHERE state.view = latest.view AND state.key = latest.key;
+    INSERT INTO internal.state SELECT * FROM latest WHERE value IS NOT NULL;
+    INSERT INTO internal.recent SELECT * FROM incoming;
+    DELETE FROM latest;
+    DELETE FROM incoming;
+"""
+_HISTORY = f"""
+    SELECT revision, make_timestamptz("at") AS "at", view,
+        CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE key END AS key, CAST(new AS JSON) AS value
+    FROM internal.changes WHERE view <> '{RESHAPED}'
+"""
+_RESHAPED_ERROR = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """One SQL query with its parameters. ``as_of`` is a past revision or time to query, or None for the present."""
+
+    query: str
+    parameters: Sequence[Any] = ()
+    as_of: int | datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    columns: tuple[str, ...]
+    types: tuple[str, ...]  # DuckDB's names for the column types
+    chunks: tuple[bytes, ...]  # for ``sql.values.unpack_rows``
+    index: int
+
+
+class DatabaseGone(Exception):
+    """Raised with the reason when the DuckDB child process has exited. The next query starts a new one."""
+
+
+class Database:
+    """A DuckDB database that holds a copy of the state and its history, and answers read-only queries.
+
+    ``directory`` contains the sealed (Parquet) history files. It is None if history is not stored on disk.
+    """
+
+    is_alive = True  # always true, because the database runs in this process
+
+    def __init__(self, directory: str | None, memory_bytes: int = SQL_MEMORY_BYTES) -> None:
+        import duckdb
+
+        self._directory = directory
+        self._memory_bytes = memory_bytes
+        self._changed_bytes = 0  # the size of the changes since the state was loaded or copied
+        # The type stub of duckdb.connect declares all options as text.
+        config: dict[str, Any] = {
+            "threads": _THREADS,
+            "pin_threads": "off",  # with over 64 CPUs, every node of the host would be pinned to the same ones
+            "memory_limit": f"{memory_bytes >> 20}MiB",
+            "python_enable_replacements": False,
+            "autoinstall_known_extensions": False,
+            "autoload_known_extensions": False,
+            "temp_directory": "",
+        }
+        if not duckdb.__version__.startswith("1."):
+            config["async_threads"] = _THREADS  # the default is four for each CPU of the host
+        self._writer = duckdb.connect(":memory:", config=config)
+        self._views: Mapping[str, str] = {}
+        self._short: Mapping[str, str] = {}
+        self._owners: Mapping[str, str] = {}
+        # Set the time zone globally, because each cursor would otherwise use the host's.
+        self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
+        self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
+        self._writer.execute(_TABLES)
+        self.set_sealed([])
+        if directory is not None:
+            self._writer.execute(f"SET allowed_directories = [{literal(directory)}]")
+        self._writer.execute("SET enable_external_access = false")
+        self._writer.execute("SET lock_configuration = true")
+
+    def close(self) -> None:
+        self._writer.close()
+
+    # Writing, from one thread at a time.
+
+    def load_rows(self, lines: bytes) -> None:
+        """Load the initial state from tab-separated ``view, key, value`` lines. Call this before the first query."""
+        for piece in _pieces(lines):
+            self._writer.execute(
+                f"INSERT INTO internal.state SELECT f[1], f[2], f[3] FROM ({_TEXTS})", {"lines": piece}
+            )
+
+    def load_changes(self, lines: bytes) -> None:
+        """Add changes to the history only, because the loaded state already reflects them."""
+        for piece in _pieces(lines):
+            self._writer.execute(f"INSERT INTO internal.recent {_CHANGES}", {"lines": piece})
+
+    def stage_changes(self, lines: bytes) -> None:
+        """Store part of a revision's row changes, when there are too many for one call of ``add_changes``.
+
+        ``lines`` has one line of text for each changed row. Queries see these changes only after the next
+        ``add_changes``, which passes the last part.
+        """
+        self._changed_bytes += len(lines)
+        for piece in _pieces(lines):
+            self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
+
+    def add_changes(self, lines: bytes, revision: int, index: int) -> None:
+        """Apply newer changes in one transaction; the state is then at ``revision`` and ``index``."""
+        self._writer.execute("BEGIN TRANSACTION")
+        try:
+            self.stage_changes(lines)
+            if lines:
+                self._writer.execute(_UPDATE)
+            self._writer.execute('UPDATE internal.stand SET revision = ?, "index" = ?', [revision, index])
+        except BaseException:
+            self._writer.execute("ROLLBACK")
+            raise
+        self._writer.execute("COMMIT")
+
+    def set_oldest(self, revision: int, at_us: int | None) -> None:
+        """Record that the history is complete from ``revision`` on, which is the oldest state that ``as_of`` can read.
+
+        ``at_us`` is the time of that revision in microseconds, or None if it is unknown.
+        """
+        self._writer.execute("UPDATE internal.stand SET oldest = ?, oldest_at = ?", [revision, at_us])
+
+    def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
+        """Read older history from the Parquet files ``paths``, and drop the changes up to ``sealed_up_to`` from
+        memory. The files must be in this database's directory.
+        """
+        parts = "SELECT * FROM internal.recent"
+        if paths:
+            listed = ", ".join(literal(f"{self._directory}/{os.path.basename(path)}") for path in paths)
+            parts += f" UNION ALL SELECT * FROM read_parquet([{listed}], hive_partitioning = false)"
+        self._writer.execute("BEGIN TRANSACTION")
+        self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")
+        self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [sealed_up_to])
+        self._writer.execute(f"CREATE OR REPLACE VIEW history AS {_HISTORY}")
+        self._writer.execute("COMMIT")
+        if self._changed_bytes:
+            self._free_deleted_rows()
+
+    def _free_deleted_rows(self) -> None:
+        """Replace tables by copies of their remaining rows, because DuckDB keeps deleted rows in memory.
+
+        CHECKPOINT would free them too, but it needs room for a second state, and its failure ends the database.
+        """
+        self._writer.execute("CREATE OR REPLACE TABLE internal.recent AS FROM internal.recent")
+        self._writer.execute("CREATE OR REPLACE TEMP TABLE incoming AS FROM incoming")
+        size = f"SELECT coalesce(sum(strlen(key) + strlen(value) + {_ROW_BYTES}), 0) FROM internal.state"
+        (state_bytes,) = _one(self._writer, size)
+        # The copy must fit beside the queries, and cost less than the changes since the previous one.
+        if state_bytes < min(self._memory_bytes // 8, self._changed_bytes // 2):
+            self._writer.execute("CREATE OR REPLACE TABLE internal.state AS FROM internal.state")
+            self._changed_bytes = 0
+
+    def forget_recent(self, up_to: int) -> None:
+        """Discard the changes up to revision ``up_to``. This bounds a history that is kept only in memory."""
+        self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [up_to])
+        self.set_oldest(up_to, None)
+
+    def set_views(
+        self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
+    ) -> list[str]:
+        """Replace all SQL views, and return an error message for each view in ``short_names`` that cannot be created.
+
+        Args:
+            views: The SELECT for each plugin table, by view name. ``{source}`` in a SELECT is a placeholder for the
+                table that holds the JSON rows.
+            short_names: The SELECT for each extra view that a plugin declares in ``sql_views``, by view name.
+            owners: The name of the plugin that each of ``views`` belongs to.
+        """
+        import duckdb
+
+        for view in [*self._views, *self._short]:
+            self._writer.execute(f"DROP VIEW IF EXISTS {identifier(view)}")
+        self._views, self._short, self._owners = dict(views), {}, dict(owners)
+        for view, select in views.items():
+            self._writer.execute(_view(view, select.format(source="internal.state")))
+        problems = []
+        for name, select in short_names.items():
+            try:
+                if name in self._views or name == "history":
+                    raise duckdb.CatalogException("another view already has this name")
+                self._writer.execute(_view(name, select))
+            except duckdb.Error as error:
+                problems.append(f"{name}: {_in_a_line(error)}")
+            else:
+                self._short = {**self._short, name: select}
+        return problems
+
+    # Queries, from any thread.
+
+    def cursor(self) -> Cursor:
+        """Return a new cursor, which runs one query."""
+        return Cursor(self, self._writer.cursor())
+
+    def show_past(self, cursor: duckdb.DuckDBPyConnection, as_of: int | datetime) -> None:
+        """Make ``cursor`` see the state at ``as_of``, by creating temporary views that shadow the regular ones."""
+        revision, oldest, oldest_at = _one(cursor, "SELECT revision, oldest, oldest_at FROM internal.stand")
+        if isinstance(as_of, datetime):
+            us = (as_of - EPOCH) // timedelta(microseconds=1)
+            (at,) = _one(
+                cursor, f'SELECT max(revision) FROM internal.changes WHERE revision > {oldest} AND "at" <= {us}'
+            )
+            if at is None and (oldest_at is None or us < oldest_at):
+                raise _compacted(oldest)
+            at = oldest if at is None else at
+        else:
+            at = as_of
+            if at > revision:
+                raise Refused("not-reached", f"as_of revision {at} is in the future; the latest revision is {revision}")
+        if at < oldest:
+            raise _compacted(oldest)
+        reshaped = dict(
+            cursor.execute(
+                f"SELECT key, max(revision) FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at} GROUP BY key"
+            ).fetchall()
+        )
+        cursor.execute(_past_macro(at))  # parsed once for all views
+        for view, select in self._views.items():
+            plugin = self._owners[view]
+            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else f"tauraft_past({literal(view)})"
+            cursor.execute(_view(view, select.format(source=source), temporary=True))
+        for name, select in self._short.items():
+            cursor.execute(_view(name, select, temporary=True))
+        cursor.execute(_view("history", f"{_HISTORY} AND revision <= {at}", temporary=True))
+
+
+class Cursor:
+    """Runs one SQL query, and must be closed afterwards.
+
+    ``run`` may be called in any thread. Call ``interrupt`` from another thread to cancel the query.
+    """
+
+    def __init__(self, database: Database, connection: duckdb.DuckDBPyConnection) -> None:
+        self._database = database
+        self._connection = connection
+
+    def run(self, question: Question) -> Result:
+        """Run the query and return its rows.
+
+        Raises ``Refused`` if the SQL is invalid or not read-only, ``Compacted`` if ``as_of`` is too old, ``TooLarge``
+        if the result is too large, and ``Unavailable`` if the query was interrupted.
+        """
+        import duckdb
+
+        cursor = self._connection
+        try:
+            only_reads(cursor, quote_at(question.query))
+            if question.as_of is not None:
+                self._database.show_past(cursor, question.as_of)
+            cursor.execute("BEGIN TRANSACTION READ ONLY")
+            try:
+                return _fetch(cursor, question)
+            finally:
+                with suppress(duckdb.Error):
+                    cursor.execute("ROLLBACK")
+        except duckdb.InterruptException as error:
+            raise Unavailable(
+                "the query exceeded its timeout and was stopped; simplify it or raise the timeout"
+            ) from error
+        except duckdb.OutOfMemoryException as error:
+            raise out_of_memory() from error
+        except duckdb.Error as error:
+            if reshaped := _RESHAPED_ERROR.search(str(error)):
+                raise Compacted(reshaped[0], oldest=int(reshaped[1])) from error
+            raise Refused("sql", _in_a_line(error)) from error
+
+    def interrupt(self) -> None:
+        self._connection.interrupt()
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def out_of_memory() -> Refused:
+    return Refused(
+        "sql",
+        "the query was stopped because it needs more memory than this node allows for SQL (sql_memory_bytes, shared "
+        "with the copy of the state and other queries); query less data at once, or raise the limit",
+    )
+
+
+def only_reads(cursor: duckdb.DuckDBPyConnection, query: str) -> None:
+    """Raise ``Refused`` unless ``query`` is a single read-only statement."""
+    import duckdb
+
+    try:
+        # The module's function of this name would open a second database, with threads for each CPU of the host.
+        statements = cursor.extract_statements(query)
+        if len(statements) == 1 and statements[0].type == duckdb.StatementType.EXPLAIN:
+            # Check the statement inside an EXPLAIN, because EXPLAIN ANALYZE runs it.
+            statements = cursor.extract_statements(_explained(cursor, query))
+    except duckdb.Error as error:
+        raise Refused("sql", _in_a_line(error)) from error
+    if len(statements) != 1:
+        raise Refused("sql", f"a query must be exactly one statement, got {len(statements)}; nothing was run")
+    kind = statements[0].type
+    if kind != duckdb.StatementType.SELECT:
+        raise Refused("sql", f"SQL is read-only and accepts only SELECT, got {kind.name}; nothing was run")
+
+
+def _explained(cursor: duckdb.DuckDBPyConnection, query: str) -> str:
+    """Return the statement inside an EXPLAIN, which is the longest suffix of the query that parses by itself."""
+    import duckdb
+
+    text = query.encode()
+    words = [offset for offset, kind in duckdb.tokenize(query) if kind != duckdb.token_type.comment]
+    for offset in words[1:]:
+        rest = text[offset:].decode()
+        with suppress(duckdb.Error):
+            cursor.extract_statements(rest)
+            return rest
+    return query
+
+
+def quote_at(query: str) -> str:
+    """Put quotes around ``at`` wherever the query uses it as a column name.
+
+    ``at`` is a column of ``history``, but DuckDB reserves the word even where only a column name is possible.
+    """
+    import duckdb
+
+    text = query.encode()
+    tokens = duckdb.tokenize(query)
+    if not tokens:
+        return query
+    ends = [offset for offset, _ in tokens[1:]] + [len(text)]
+    words = [text[offset:end].strip().lower() for (offset, _), end in zip(tokens, ends, strict=True)]
+    found = bytearray()
+    for place, ((offset, kind), end) in enumerate(zip(tokens, ends, strict=True)):
+        is_name = (
+            words[place] == b"at"
+            and kind == duckdb.token_type.keyword
+            and words[place + 1 : place + 3] != [b"time", b"zone"]
+            and words[max(0, place - 1) : place] != [b"$"]
+        )
+        token = text[offset:end]
+        found += b'"at"' + token[2:] if is_name else token
+    return (text[: tokens[0][0]] + found).decode()
+
+
+def _view(name: str, select: str, *, temporary: bool = False) -> str:
+    return f"CREATE OR REPLACE {'TEMP ' if temporary else ''}VIEW {identifier(name)} AS {select}"
+
+
+def _fetch(cursor: duckdb.DuckDBPyConnection, question: Question) -> Result:
+    (index,) = _one(cursor, 'SELECT "index" FROM internal.stand')
+    parameters = list(question.parameters)
+    query = _with_zoneless_times(cursor, quote_at(question.query), parameters)
+    cursor.execute(query, parameters)
+    described = cursor.description or ()
+    columns, types = tuple(column[0] for column in described), tuple(str(column[1]) for column in described)
+    chunks, rows, size = [], 0, 0
+    while chunk := cursor.fetchmany(_CHUNK_ROWS):
+        try:
+            packed = pack_rows(chunk)
+        except TypeError as error:
+            raise Refused("sql", f"{error}; cast it to VARCHAR") from error
+        chunks.append(packed)
+        rows += len(chunk)
+        size += len(packed)
+        if rows > MAX_ROWS or size > MAX_RESULT_BYTES:
+            raise TooLarge(
+                f"the result has more than {MAX_ROWS} rows or {MAX_RESULT_BYTES >> 20} MiB; nothing is returned: "
+                "add LIMIT, or aggregate in SQL",
+                option="query",
+            )
+    return Result(columns, types, tuple(chunks), index)
+
+
+def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]) -> str:
+    """Rewrite the query so that it returns TIMESTAMP instead of TIMESTAMPTZ columns.
+
+    DuckDB would need pytz to return a TIMESTAMPTZ to Python. No information is lost, because the session's time zone is
+    UTC.
+    """
+    import duckdb
+
+    zoned = "TIMESTAMP WITH TIME ZONE"
+    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
+        return query
+    inner = _without_semicolons(query)
+    described = cursor.execute(f"DESCRIBE FROM ({inner}\n)", parameters).fetchall()
+    if not any(zoned in kind for _, kind, *_ in described):
+        return query
+    casts = ", ".join(
+        f"CAST(c{place} AS {kind.replace(zoned, 'TIMESTAMP')}) AS {identifier(name)}"
+        if zoned in kind
+        else f"c{place} AS {identifier(name)}"
+        for place, (name, kind, *_) in enumerate(described)
+    )
+    names = ", ".join(f"c{place}" for place in range(len(described)))
+    return f"SELECT {casts} FROM ({inner}\n) AS q({names})"
+
+
+def _without_semicolons(query: str) -> str:
+    """Remove the semicolons around a single statement, so that it can be a subquery. Comments may follow them."""
+    import duckdb
+
+    text = bytearray(query.encode())
+    for offset, _ in duckdb.tokenize(query):
+        if text[offset : offset + 1] == b";":
+            text[offset] = ord(" ")
+    return text.decode()
+
+
+def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
+    found = cursor.execute(query).fetchone()
+    assert found is not None
+    row: tuple[Any, ...] = found
+    return row
+
+
+def _past_macro(revision: int) -> str:
+    """Return the SQL that defines ``tauraft_past(name)`` as the rows that one view had at ``revision``.
+
+    Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
+    """
+    later = f"FROM internal.changes WHERE view = wanted AND revision > {revision} GROUP BY key"
+    unchanged = (
+        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
+    )
+    undone = f"SELECT wanted, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
+    return f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE ({unchanged} UNION ALL {undone})"
+
+
+def _unreadable(plugin: str, revision: int) -> str:
+    """Return an SQL row source that raises an error when it is read.
+
+    It stands in for a plugin's unavailable history, so that only queries on that plugin's tables fail.
+    """
+    why = f"the plugin {plugin} was upgraded or retired at revision {revision}; its tables cannot be read as of an earlier one"
+    return f"(SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text))"
+
+
+def _compacted(oldest: int) -> Compacted:
+    return Compacted(f"as_of is too old: complete history only reaches back to revision {oldest}", oldest=oldest)
+
+
+def _in_a_line(error: Exception) -> str:
+    """Return DuckDB's error message on one line. Keep a "Did you mean" hint, but drop the excerpt of the query."""
+    first, *more = [line.strip() for line in str(error).splitlines()] or [type(error).__name__]
+    text = " ".join([first, *(line for line in more[:1] if line.startswith(("Did you mean", "Candidate ")))])
+    return text if len(text) <= _MAX_ERROR_CHARACTERS else f"{text[:_MAX_ERROR_CHARACTERS]}..."
+
+
+def _pieces(lines: bytes) -> Iterator[str]:
+    start = 0
+    while start < len(lines):
+        end = lines.find(b"\n", min(start + _PIECE_BYTES, len(lines) - 1)) + 1 or len(lines)
+        yield lines[start:end].decode()
+        start = end

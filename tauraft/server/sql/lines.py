@@ -1,0 +1,122 @@
+"""Converts row changes and rows to the lines of text that the history files and DuckDB read.
+
+Text can be five times as large as the rows, and one small command can delete rows of any total size. The functions here
+therefore yield their text in blocks, and the memory that they need depends only on the largest row. ``sql.history``
+describes the format of a line, and ``sql.columns`` the JSON in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from tauraft.fsm.declarations.shapes import view_name
+from tauraft.fsm.tables import ABSENT, Change
+from tauraft.limits import MIB
+from tauraft.server.sql.columns import TableShape, any_to_json
+from tauraft.server.sql.history import RESHAPED
+from tauraft.server.state_machine import RevisionChanges
+from tauraft.util.names import SYSTEM
+
+# A block normally ends with the first revision that brings it to this size. If a block reaches twice this size, it ends
+# in the middle of a revision.
+BLOCK_BYTES: Final = MIB
+_MANIFEST: Final = f"{SYSTEM}/manifest"
+_SYSTEM_TABLES: Final = f"{SYSTEM}/"
+
+
+class Block(NamedTuple):
+    """A batch of text for the history file, with one line for each changed row.
+
+    One revision may need several batches. ``last`` is None if this batch stops in the middle of a revision. Otherwise
+    ``last`` is the ``RevisionChanges`` that the batch ends with.
+    """
+
+    lines: bytes
+    last: RevisionChanges | None
+
+
+def change_blocks(frames: Iterable[RevisionChanges], shapes: Mapping[str, TableShape]) -> Iterator[Block]:
+    """Yield the history lines of ``frames`` in blocks, with one line for each plugin row that changed in a revision."""
+    # The fields are joined only once, because each copy of a large value's text takes megabytes.
+    fields: list[bytes] = []
+    size = 0
+    last: RevisionChanges | None = None
+    # Each key's latest row is remembered with its JSON, because that is the old row of the key's next change.
+    written: dict[tuple[str, Any], tuple[Any, bytes]] = {}
+
+    def take(completed: RevisionChanges | None) -> Block:
+        nonlocal size
+        block, size = Block(b"".join(fields), completed), 0
+        fields.clear()
+        written.clear()
+        return block
+
+    for revision, of_revision in groupby(frames, attrgetter("revision")):
+        if size >= BLOCK_BYTES:
+            yield take(last)
+        merged: dict[tuple[str, Any], tuple[int, Any, Any]] = {}
+        # One revision may have several frames, for example when a grant or an answer causes further changes.
+        for last in of_revision:
+            at_us = last.wall_ns // 1_000
+            for table, key, old, new in last.changes:
+                if not table.startswith(_SYSTEM_TABLES):
+                    first = merged.get((table, key))
+                    merged[table, key] = (at_us, old if first is None else first[1], new)
+                elif table == _MANIFEST and reshaped_by([(table, key, old, new)]):
+                    fields.append(f"{revision}\t{at_us}\t{RESHAPED}\t{key}\t\t\n".encode())
+        for (table, key), (at_us, old, new) in merged.items():
+            if size >= 2 * BLOCK_BYTES:
+                yield take(None)
+            shape = shapes.get(table)
+            view = view_name(table) if shape is None else shape.view
+            key_to_json, row_to_json = (
+                (any_to_json, any_to_json) if shape is None else (shape.key_to_json, shape.row_to_json)
+            )
+            previous, before = written.get((table, key), (ABSENT, b""))
+            if previous is not old:
+                before = b"" if old is ABSENT else _json(row_to_json, old).encode()
+            after = b"" if new is ABSENT else _json(row_to_json, new).encode()
+            written[table, key] = new, after
+            start = f"{revision}\t{at_us}\t{view}\t{_json(key_to_json, key)}\t".encode()
+            fields += (start, before, b"\t", after, b"\n")
+            size += len(start) + len(before) + len(after) + 2
+    if last is not None:
+        yield take(last)
+
+
+def state_blocks(rows: Iterable[tuple[str, Any, Any]], shapes: Mapping[str, TableShape]) -> Iterator[bytes]:
+    """Yield (table, key, row) tuples as ``view, key, value`` lines, in blocks of about ``BLOCK_BYTES``."""
+    lines: list[str] = []
+    size = 0
+    for table, key, row in rows:
+        shape = shapes[table]
+        lines.append(f"{shape.view}\t{shape.key_to_json(key)}\t{shape.row_to_json(row)}\n")
+        size += len(lines[-1])
+        if size >= BLOCK_BYTES:
+            yield "".join(lines).encode()
+            lines, size = [], 0
+    if lines:
+        yield "".join(lines).encode()
+
+
+def reshaped_by(changes: Iterable[Change]) -> str:
+    """Return the name of the plugin that these changes upgrade or retire, or an empty string."""
+    for table, name, old, new in changes:
+        if (
+            table == _MANIFEST
+            and name != SYSTEM
+            and old is not ABSENT
+            and (new is ABSENT or old.version != new.version)
+        ):
+            return str(name)
+    return ""
+
+
+def _json(to_json: Callable[[Any], str], value: Any) -> str:
+    try:
+        return to_json(value)
+    except (AttributeError, TypeError, IndexError):
+        return any_to_json(value)  # the row was written by an older version of the plugin

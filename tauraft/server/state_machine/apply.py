@@ -1,0 +1,1003 @@
+"""The replicated state machine, which applies committed log entries identically on every replica.
+
+``apply`` receives each entry once, in order, and ``answer`` runs queries between entries. For each entry, the machine
+reports the results of the clients' commands, the sessions that opened or ended, and the changed rows by revision.
+
+These invariants hold:
+
+- Nothing here reads a clock, a file, the network or an unseeded random number, so the same entries produce the same
+  state, byte for byte.
+- If a plugin's code raises, its command is rolled back on every replica, and the error becomes its answer
+  (``runner.py``).
+- A command takes effect at most once (SAFETY 5). A resent command is recognized by its session and sequence number. It
+  is skipped if the original is still waiting, has a stored answer, or was acknowledged by the client.
+- An answer is stored after its command was committed or rolled back, so a rollback never removes the answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from operator import attrgetter
+from typing import Any, ClassVar
+
+import msgpack
+
+from tauraft import errors
+from tauraft.core import Entry, EntryKind, Membership, SnapshotMeta
+from tauraft.errors import InvalidCommand, PluginMissing, Suspended, TooManyOutstanding
+from tauraft.fsm import FSM, Message
+from tauraft.fsm.codecs.codec import CodecError
+from tauraft.fsm.codecs.payloads import encode_answer
+from tauraft.fsm.declarations.attributes import own_tables, use_table
+from tauraft.fsm.declarations.options import FsmOptions
+from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, BELOW_LEVEL_5, at_level
+from tauraft.fsm.wording import worded
+from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
+from tauraft.protocol import AnswerKind, delegation
+from tauraft.protocol.operators import RevokeSession
+from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
+from tauraft.protocol.system import (
+    KEPT_FOR_GOOD_S,
+    MESSAGES,
+    AbandonUpgrade,
+    Activate,
+    AdaptQuota,
+    Announce,
+    BeginMigration,
+    Close,
+    ContinueMigration,
+    Describe,
+    Dissolve,
+    EndRest,
+    EvictHistory,
+    ExpireSession,
+    ForgetMember,
+    Keep,
+    KeepAlive,
+    NoteAbsence,
+    Open,
+    ReportMemory,
+    Rest,
+    Resume,
+    Retire,
+    RunDeferred,
+    SetQuota,
+    SetWall,
+    Suspend,
+    Tick,
+    TryVersion,
+    UseToken,
+    VersionTried,
+    Withdraw,
+)
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.batch import Batch, decode_batch
+from tauraft.server.state_machine.change_log import RevisionChanges
+from tauraft.server.state_machine.divergence import SHARED, Parts, digest_of, pack_parts
+from tauraft.server.state_machine.eviction import MAX_EVICTED, Wanted, largest_first
+from tauraft.server.state_machine.handlers.monitor import HandlerMonitor
+from tauraft.server.state_machine.handlers.plugin_errors import Explanations
+from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
+from tauraft.server.state_machine.hold_off import HoldOff
+from tauraft.server.state_machine.image import MachineView, PreparedState, read_image
+from tauraft.server.state_machine.notifications import Notifications
+from tauraft.server.state_machine.postponed import PostponedWork
+from tauraft.server.state_machine.registry import Registry
+from tauraft.server.state_machine.replay.plugin_timers import PluginTimers
+from tauraft.server.state_machine.replay.receipts import Receipts
+from tauraft.server.state_machine.runner import NO_QUOTA, Runner
+from tauraft.server.state_machine.scheduler import Scheduler
+from tauraft.server.state_machine.sessions.answers import Answers, session_lost
+from tauraft.server.state_machine.sessions.delegation_runner import DelegationRunner
+from tauraft.server.state_machine.sessions.request_ledger import RequestLedger
+from tauraft.server.state_machine.sessions.session_runner import SessionRunner
+from tauraft.server.state_machine.sessions.store import OpenTicket, Outcome, SessionEvent, StoredAnswer, payload_hash
+from tauraft.server.state_machine.sessions.withdrawals import Withdrawals
+from tauraft.server.state_machine.tables import (
+    ActiveVersion,
+    Decision,
+    Ending,
+    MemoryRow,
+    Migration,
+    ReplicaRow,
+    StoredSchema,
+    Trial,
+    WallStep,
+)
+from tauraft.server.state_machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
+from tauraft.server.state_machine.tokens import Tokens
+from tauraft.server.state_machine.unknown import AWAITED, Unknown
+from tauraft.server.state_machine.upgrades.activation import ABANDONED, TIMER as MIGRATION_TIMER, Activation
+from tauraft.server.state_machine.upgrades.conversion import Conversion
+from tauraft.server.state_machine.upgrades.plugin_schemas import after_describing, beyond_schema
+from tauraft.server.state_machine.upgrades.successor import Successor
+from tauraft.util.logs import get_logger
+from tauraft.util.names import SYSTEM
+
+_changes_of = attrgetter("changes")
+_ACTIVATES = Activate.tag.encode()  # every ``Activate`` payload contains these bytes, and few other payloads do
+_DESCRIBES = Describe.tag.encode()
+
+
+def _of_runner(name: str) -> Any:
+    """Return a property for an attribute of the machine's ``Runner``. Reading it calls no Python function."""
+    return property(attrgetter(f"_runner.{name}"), lambda machine, value: setattr(machine._runner, name, value))
+
+
+def _is_switch(batch: Batch, messages: Sequence[Message[Any] | None]) -> bool:
+    """Return whether an entry must run on exactly the state on which the leader has rehearsed it (SAFETY 94)."""
+    return len(messages) == 1 and not batch.items[0][0] and isinstance(messages[0], Activate) and messages[0].trial > 0
+
+
+class Machine:
+    """Holds the replicated state of one namespace, and applies committed log entries to it.
+
+    It passes each command to one of its parts, which docs/internals/architecture.md lists. A part uses only parts that
+    were created before it, and never the machine itself.
+    """
+
+    # ``RecoveryMachine`` replaces these parts.
+    _runner_class: ClassVar[type[Runner]] = Runner
+    _notifications_class: ClassVar[type[Notifications]] = Notifications
+    _scheduler_class: ClassVar[type[Scheduler]] = Scheduler
+
+    revision: int = _of_runner("revision")
+    now_ns: int = _of_runner("now_ns")
+    wall_ns: int = _of_runner("wall_ns")
+    level: int = _of_runner("level")
+    user_commands: int = _of_runner("user_commands")
+    quota_refusals: int = _of_runner("quota_refusals")
+    time_reads: int = _of_runner("time_reads")
+    evicted_records: int = _of_runner("evicted_records")
+    is_discarded: bool = _of_runner("is_discarded")
+    paused: str = _of_runner("paused")
+    successor: Successor | None = _of_runner("successor")
+    log_lines: list[tuple[str, int, str]] = _of_runner("log_lines")
+    explanations: Explanations = _of_runner("explanations")
+    monitor: HandlerMonitor = _of_runner("monitor")
+    on_plugin_error: Callable[[BaseException], object] = _of_runner("on_plugin_error")
+    on_refused_timer: Callable[[RefusedTimer], object] = _of_runner("on_refused_timer")
+    _fsms: dict[str, FSM] = _of_runner("fsms")
+
+    def __init__(self, registry: Registry) -> None:
+        runner = self._runner = self._runner_class(registry)
+        answers = self._answers = Answers(runner)
+        postponed = self._postponed = PostponedWork(runner)
+        hold_off = self._hold_off = HoldOff(runner, postponed)
+        notifications = self._notifications = self._notifications_class(runner, answers, postponed)
+        withdrawals = self._withdrawals = Withdrawals(runner, answers, notifications, postponed)
+        self._session_runner = SessionRunner(runner, answers, notifications, withdrawals)
+        self._scheduler = self._scheduler_class(runner, answers, notifications, withdrawals, hold_off, postponed)
+        self._delegation = DelegationRunner(runner, answers, self._session_runner, hold_off, self._scheduler)
+        self.activation = Activation(runner, answers, notifications, self._scheduler)
+        self.conversion = Conversion(runner, self.activation)
+        self.receipts = Receipts(runner)
+        self.plugin_timers = PluginTimers(runner)
+        # These objects are never replaced, not even when a snapshot is loaded.
+        self.registry, self.tables, self.system, self.timers = registry, runner.tables, runner.system, runner.timers
+        self.sessions, self.change_log, self.checkpoints = runner.sessions, runner.change_log, answers.checkpoints
+        # The methods of the parts that other packages call.
+        self.answer, self.now_of_reads_ns = runner.answer, runner.now_of_reads_ns
+        self.measurements, self.wake_all = runner.measurements, runner.wake_all
+        self.stored, self.has_grants = answers.stored, answers.has_grants
+        self.hold_off, self.needed_hold_off_ns = hold_off.begin, hold_off.needed_ns
+        self.applied_index = 0
+        self.membership = Membership()
+        self.applied_term = 0
+        self._tokens = Tokens(self.system)
+        nothing: tuple[bytes | None, Batch] = (None, Batch(0, 0, "", ()))
+        self._kept_batches = nothing, nothing
+        self._earlier_failure = registry.load_failure  # as it was when the last entry began
+        self.generation = 0  # changes whenever a snapshot replaces the state
+        # Callbacks that are called after each entry that changed rows.
+        self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
+        # Called when a ``TryVersion`` command is applied.
+        self.on_trial: Callable[[TryVersion], object] = lambda command: None
+        self.warnings: list[str] = []  # warnings about this process's plugins, for the status; not replicated
+        # Returns some log entries that follow an index. They may be uncommitted, so they only serve to word an error.
+        self.entries_after: Callable[[int], Sequence[Entry]] = lambda index: ()
+        self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
+        self.changed_rows = 0  # the total number of rows that the applied entries have written
+        for message in (*MESSAGES, *delegation.MESSAGES):
+            registry.add_message(message)
+
+    # Properties and methods for the replica.
+
+    @property
+    def requests(self) -> RequestLedger:
+        return self._answers.requests
+
+    @property
+    def hold_off_ends_ns(self) -> int | None:
+        return self._hold_off.ends_ns
+
+    def next_deadline_ns(self) -> int | None:
+        return self.timers.next_deadline_ns()
+
+    def next_wall_deadline_ns(self) -> int | None:
+        return self.timers.next_wall_deadline_ns()
+
+    def has_backlog(self, now_ns: int, wall_ns: int) -> bool:
+        return self.timers.has_backlog(now_ns, wall_ns)
+
+    @property
+    def may_be_within_entry(self) -> bool:
+        """Whether an error may have interrupted the last entry, so that this state must not be saved."""
+        return self.tables.in_scope or self.registry.load_failure is not self._earlier_failure
+
+    @property
+    def has_data(self) -> bool:
+        """Whether any user command has ever written to this cluster, or revoked an API token. Once true, it stays true."""
+        return self._runner.user_commands > 0
+
+    @property
+    def is_pristine(self) -> bool:
+        """Whether this cluster is unused, so that its nodes may automatically leave it for another with the same name.
+
+        A cluster is unused until something is written to it, or until it records an operator's choice of which cluster
+        to keep (``tauraft heal``). See docs/internals/forming.md.
+        """
+        return not self.has_data and self.system.decisions.get(0) is None
+
+    @property
+    def ending(self) -> Ending | None:
+        """The record of this cluster's dissolution into another cluster, or None if it has not dissolved.
+
+        Once it is set, log entries have no effect (docs/internals/forming.md).
+        """
+        ending: Ending | None = self.system.endings.rows.get(0)
+        return ending
+
+    def must_have_rows(self) -> None:
+        """Raise ``Suspended`` if this member has no rows at the moment, or has wrong ones."""
+        self._runner.must_have_rows()
+        if self.receipts.difference is not None:
+            raise Suspended("this member's state is wrong, and nothing was read; ask another member", retry_after=1.0)
+
+    def active_fsms(self) -> list[FSM]:
+        """Return the state machines of the active plugins, in the order of their activation."""
+        return list(self._fsms.values())
+
+    def outdated_plugins(self) -> list[str]:
+        """Return the names of the active plugins of which this process has a later version."""
+        active = self.system.manifest.rows
+        return [
+            name
+            for name, newest in self.registry.upgradable.items()
+            if name in active and active[name].version < newest
+        ]
+
+    def why_too_new(self, message: Message[Any], payload: bytes) -> str:
+        """Return why the package of a plugin's active version could not read ``message``, or an empty string."""
+        name = message.fsm
+        version = self.system.manifest[name].version
+        if message.tag not in self.registry.class_of(name, version).tags:
+            return f"the active version {version} of {name} has no command or query named {message.tag}"
+        added = beyond_schema(self.system.schemas.get(name), type(message), payload)
+        return f"{added} is new, and cannot be used until the next version of {name} is active" if added else ""
+
+    # Entries.
+
+    def skip(self, index: int, term: int) -> None:
+        """Advance past a log entry that runs no commands, such as a NOOP or CONFIG entry. The revision stays the
+        same.
+        """
+        self.applied_index, self.applied_term = index, term
+
+    def batch_of(self, entry: Entry) -> Batch:
+        """Return the decoded commands of a BATCH entry, from the ``keep_batch`` cache if possible."""
+        for data, batch in self._kept_batches:
+            if data is entry.data:
+                return batch
+        return decode_batch(entry.data)
+
+    def keep_batch(self, data: bytes, batch: Batch) -> None:
+        """Cache the decoded form of an entry that was just proposed, so that ``apply`` need not decode it.
+
+        The last two entries are cached, because a busy leader often proposes the next entry before it applies this one.
+        """
+        self._kept_batches = (data, batch), self._kept_batches[0]
+
+    def apply(
+        self, entry: Entry, decoded: Sequence[Message[Any] | None] | None = None
+    ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
+        """Apply one BATCH entry, and return the results of its commands and its session events.
+
+        The leader may pass the entry's messages as ``decoded``, to avoid decoding them again.
+
+        If the entry needs a plugin that this process lacks, ``PluginMissing`` is raised before any part of the entry
+        takes effect. The replica must then stop applying entries (SAFETY 27).
+        """
+        runner = self._runner
+        if runner.level < levels.INDEXES_SKIP_NONE and not BELOW_LEVEL_5.get():
+            with at_level(runner.level):
+                return self.apply(entry, decoded)
+        if self.system.endings.rows:
+            self._answers.outcomes, self._session_runner.events, runner.changes, runner.log_lines = [], [], [], []
+            self.skip(entry.index, entry.term)
+            return (), ()
+        if (
+            runner.paused
+            and runner.successor is None
+            and (row := self.system.migrations[runner.paused]).postponed is None
+            and not row.trial
+        ):
+            self._must_resume_migration(row)
+        batch = self.batch_of(entry)
+        for item in batch.items:
+            if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
+                self._must_have_plugins(batch, entry.index)
+                break
+        self._earlier_failure = self.registry.load_failure
+        messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
+        passes_time = not (runner.paused and _is_switch(batch, messages))
+        if passes_time and batch.now_ns > runner.now_ns:
+            runner.now_ns = batch.now_ns
+        if passes_time and batch.wall_ns > runner.wall_ns:
+            runner.wall_ns = batch.wall_ns
+        context = runner.context
+        context.index, context.now_ns, context.wall_ns = entry.index, runner.now_ns, runner.wall_ns
+        context.proposer = batch.proposer
+        context.term = entry.term
+        self._answers.outcomes, self._session_runner.events, runner.changes = [], [], []
+        runner.log_lines.clear()
+        self.tables.writer = SYSTEM
+        receipts = self.receipts
+        if batch.receipts:
+            receipts.compare(batch.receipts)
+        has_receipt = receipts.begin(entry.index)
+        if passes_time and not batch.skips_timers and self.timers.is_any_due(runner.now_ns, runner.wall_ns):
+            self._fire_timers(has_receipt)
+            if runner.paused and MIGRATION_TIMER not in self.system.timer_places.rows:
+                self.activation.continue_migration()
+        if has_receipt:
+            receipts.end_step(False)
+        if self._answers.requests.records:
+            self._answers.requests.remove_expired(runner.now_ns)
+        for place, (session, sequence, acked_below, wait_ns, payload, *kept) in enumerate(batch.items):
+            message = messages[place]
+            if session:
+                self._run_of_session(session, sequence, acked_below, kept, wait_ns, payload, message)
+            else:
+                self._run_of_system(self.registry.decode(payload) if message is None else message)
+                if self.ending is not None:
+                    break
+            if has_receipt:
+                receipts.end_step(session != 0)
+        if self.registry.load_failure is not self._earlier_failure:  # it may have changed a result (SAFETY 104)
+            raise errors.Shutdown(f"cannot apply the log entry {entry.index}: {self.registry.load_failure}")
+        self.applied_index, self.applied_term = entry.index, entry.term
+        self.applied_bytes += len(entry.data)
+        runner.read_parts.clear()
+        change_log = self.change_log
+        change_log.revision, change_log.now_ns = runner.revision, runner.now_ns
+        if self.activation.reshaped:
+            change_log.record_reshaping(runner.changes, self.activation.reshaped)
+            self.activation.reshaped = []
+        elif runner.changes:
+            change_log.record(runner.changes)
+        changed_rows = sum(map(len, map(_changes_of, runner.changes)))
+        tables = self.tables
+        changed_rows += tables.hidden_rows
+        self.changed_rows += changed_rows + tables.rewritten_rows
+        if runner.level < levels.IGNORES_IDENTITY:
+            self.checkpoints.count_by_identity(tables.rewritten_rows, tables.copied_rows)
+        tables.rewritten_rows = tables.copied_rows = tables.hidden_rows = 0
+        if self.checkpoints.is_due(runner.now_ns, changed_rows):
+            self.checkpoints.add(entry.index, self.digests())
+        if has_receipt:
+            receipts.end(entry.index)
+        if runner.changes and receipts.difference is None:
+            for listener in self.on_changes:
+                listener(runner.changes)
+        return self._answers.outcomes, self._session_runner.events
+
+    @property
+    def only_renewed(self) -> bool:
+        """Whether the last applied entry only renewed sessions, so that it changed only their deadlines and timers."""
+        return (
+            not self._answers.outcomes
+            and all(event.kind == "renewed" for event in self._session_runner.events)
+            and all(table in TIMER_TABLES for frame in self._runner.changes for table, *_ in frame.changes)
+        )
+
+    def digests(self) -> Parts:
+        """Return the digests that replicas compare to detect divergence at the current log index.
+
+        There is one digest for each plugin's rows and answers, and one for the system's own state. What
+        third-party plugins can change of the latter has a digest of its own.
+        """
+        runner = self._runner
+        sums = self.row_digests()
+        counted = {SYSTEM: [runner.revision, runner.now_ns, runner.wall_ns, self.timers.order, runner.user_commands]}
+        if runner.level >= levels.LOGS_RECEIPTS and self.receipts.third_party:
+            counted = {SYSTEM: [runner.now_ns, runner.wall_ns], SHARED: counted[SYSTEM]}
+            sums[SHARED] = sum(self.tables[name].digest for name in TIMER_TABLES)
+            sums[SYSTEM] -= sums[SHARED]
+        answers = self.checkpoints.answers
+        return {
+            name: blake2b(
+                msgpack.packb([total.to_bytes(24, "big"), answers.get(name, 0), counted.get(name, 0)]),
+                digest_size=8,
+            ).digest()
+            for name, total in sums.items()
+        }
+
+    def row_digests(self) -> dict[str, int]:
+        """Return one digest per active plugin, computed from its rows. The key ``SYSTEM`` covers tauraft's own rows."""
+        self.tables.fold(self.tables.stale_rows)
+        sums = dict.fromkeys((SYSTEM, *self._fsms), 0)
+        counts_staged = self.conversion.row is None  # SAFETY 94
+        for table in self.tables:
+            if counts_staged or not table.is_staged:
+                sums[table.owner] += table.digest
+        return sums
+
+    def fingerprint(self) -> bytes:
+        """Return a single digest of the whole state, which combines the results of ``digests``."""
+        return digest_of(pack_parts(self.digests()))
+
+    def _run_of_session(
+        self, session_id: int, sequence: int, acked_below: int, kept: Sequence[int], wait_ns: int, payload: bytes,
+        message: Message[Any] | None,
+    ) -> None:  # fmt: skip
+        runner = self._runner
+        session = self.sessions.to_change(session_id)
+        if session is None or session.expires_ns <= runner.now_ns or session.is_revoked:
+            lost = errors.encode(session_lost())
+            self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
+            return
+        if session.rest is not None:
+            # A resting session has an extended deadline, but this command may acquire something, such as a lock. Go
+            # back to the normal deadline, so that the lock is released in time if the client dies (SAFETY 48).
+            # A full TTL must remain: a replica may have just answered a keepalive without logging it, and the client
+            # then relies on its session for another TTL. For the same reason, every later command resets the deadline
+            # too, until one of the session's keepalives is logged again.
+            self._session_runner.expire_in(session, session.ttl_ns)
+        predecessor = 0
+        if len(kept) > 1 and kept[-2] == FOLLOWS and runner.level >= levels.CHECKS_ORDER:
+            kept, predecessor = kept[:-2], kept[-1]
+        session.acknowledge(acked_below, kept)
+        if sequence in session.acknowledged:
+            return  # acknowledged or given up by its client, so it must not run (SAFETY 5)
+        hash_ = payload_hash(payload)
+        known = session.answers.get(sequence) or session.tickets.get(sequence)
+        if known is not None:
+            if known.hash != hash_ and known.hash:
+                refused = InvalidCommand(
+                    worded(
+                        "this session has already used the sequence number {sequence} for a different command",
+                        sequence=sequence,
+                    )
+                )
+                self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, errors.encode(refused)))
+            elif isinstance(known, StoredAnswer):
+                self._answers.outcomes.append(Outcome(session_id, sequence, known.kind, known.data))
+            return
+        if predecessor and not self._answers.has_run(session, predecessor):  # SAFETY 82
+            self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, TOO_EARLY))
+            return
+        outstanding = len(session.answers) + len(session.tickets)
+        if outstanding >= 2 * MAX_OUTSTANDING:
+            # The refusals below are stored as answers too, so they need a limit of their own. Beyond that limit, a
+            # client that keeps sending gets no answer at all. Its session is not ended, because that would give its
+            # locks to others while the client still relies on them.
+            return
+        if outstanding >= MAX_OUTSTANDING or self._answers.counted_bytes(session) >= MAX_SESSION_BYTES:
+            if wait_ns == BACKGROUND_NS and runner.level >= levels.CHECKS_ORDER:  # a refusal would cost it its place
+                self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, TOO_EARLY))
+                return
+            too_many = TooManyOutstanding(
+                worded(
+                    "this session has reached its limit of {commands} unfinished commands or {mib} MiB of "
+                    "unacknowledged answers; nothing changed. Send fewer commands at a time, or request less data",
+                    commands=MAX_OUTSTANDING,
+                    mib=MAX_SESSION_BYTES >> 20,
+                )
+            )
+            self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(too_many), hash_, None)
+            return
+        inactive = runner.why_inactive(payload, message)
+        if inactive is not None:
+            self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(inactive), hash_, None)
+            return
+        if message is None:
+            try:
+                message = self.registry.decode(payload)
+            except InvalidCommand as unknown:
+                self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(unknown), hash_, None)
+                return
+        if message.fsm == SYSTEM and isinstance(message, delegation.DelegatedCommand):
+            self._delegation.run(session, sequence, hash_, message)
+            return
+        if type(message) is RevokeSession:
+            self._answers.store(
+                session,
+                sequence,
+                AnswerKind.VALUE,
+                encode_answer(message, self._session_runner.revoke(message)),
+                hash_,
+                None,
+            )
+            return
+        kind, data, undo = self._scheduler.execute_or_defer(message, payload, session_id, sequence)
+        if kind is None:
+            # Store the revision of the ticket, not the machine's current revision, which the handler may have advanced
+            # since.
+            session.wait(sequence, OpenTicket(data or payload, hash_, runner.context.revision))
+            self._scheduler.limit_wait(session_id, sequence, wait_ns)
+        else:
+            self._answers.store(
+                session, sequence, kind, data, hash_, payload if undo else None, message.fsm, runner.context.revision
+            )
+        if runner.effects:
+            self._answers.deliver_effects()
+
+    def _read(self, payload: bytes, depth: int = 0) -> Message[Any] | None:
+        """Decode a command from the log. Return None if it is invalid, in which case every replica refuses it.
+
+        Raise ``PluginMissing`` if the command, or a command nested in it, belongs to an active plugin but cannot be
+        decoded here. The leader was able to decode the command (SAFETY 29), so this process must be running older code.
+        If this replica answered with an error while the others ran the command, its state would diverge permanently.
+        """
+        try:
+            message = self.registry.decode(payload)
+        except InvalidCommand as unknown:
+            if not self._is_of_active_plugin(payload):
+                return None
+            if unknown.__cause__ is not None and not isinstance(unknown.__cause__, CodecError):
+                raise PluginMissing(
+                    f"the command's class rejects a command that is already in the log: {unknown}. A check in a "
+                    "command class must not depend on a clock or become stricter. Move the check into the state "
+                    "machine's handler or the code that sends the command, and start again"
+                ) from unknown
+            raise PluginMissing(
+                f"this process cannot read a command in the log: {unknown}. If other members run a newer version of "
+                "the plugin or of tauraft, install it here too. If you changed the fields of the command's class in "
+                "the plugin's source code, undo that change. Then start again",
+            ) from unknown
+        if depth < MAX_PART_DEPTH:  # a command that is nested deeper is refused later
+            for field in message.encoded_parts:
+                for part in getattr(message, field):
+                    if (read := self._read(part, depth + 1)) is not None:
+                        self._runner.read_parts[part] = read
+        return message
+
+    def _is_of_active_plugin(self, payload: bytes) -> bool:
+        try:
+            return self._runner.why_inactive(payload) is None
+        except (ValueError, TypeError, msgpack.UnpackException):
+            return False  # not a message
+
+    # Timers.
+
+    def _fire_timers(self, has_receipt: bool) -> None:
+        runner = self._runner
+        for _ in range(MAX_FIRED_PER_ENTRY):
+            self.tables.begin()
+            self.tables.writer = SYSTEM
+            found = self.timers.take_due(runner.now_ns, runner.wall_ns)
+            self.tables.commit()
+            if found is None:
+                return
+            timer = found[1]
+            if has_receipt:
+                self.receipts.begin_timer(timer.fsm, timer.key)
+            message = runner.decode_stored(timer.payload)
+            if message is not None and message.fsm == SYSTEM and runner.why_suspended(timer.fsm) is None:
+                self._run_of_system(message)
+            else:
+                self._scheduler.run_timer(timer, message)
+
+    # Commands of the system.
+
+    def _run_of_system(self, message: Message[Any]) -> None:
+        runner = self._runner
+        match message:
+            case Open():
+                self._session_runner.open(message)
+            case KeepAlive():
+                for session_id, serial in message.sessions:
+                    self._session_runner.keep_alive(session_id, serial)
+            case Rest():
+                self._session_runner.rest(message)
+            case EndRest():
+                self._session_runner.end_rest(message)
+            case Close():
+                self._session_runner.end(message.session)
+            case ExpireSession():
+                self._session_runner.check_expiry(message.session)
+            case Withdraw():
+                self._withdrawals.withdraw(message)
+            case RunDeferred():
+                self._scheduler.run_deferred(message)
+            case Activate() if message.fsm_name == SYSTEM:
+                self._raise_level(message.version)
+            case BeginMigration():
+                self.conversion.begin(message)
+            case ContinueMigration():
+                self.conversion.proceed(message)
+            case AbandonUpgrade():
+                self.conversion.abandon(message)
+            case Activate() if message.trial:
+                self.conversion.finish(message)
+            case Activate():
+                self.activation.activate(message)
+            case Describe():
+                self._describe(message)
+            case Suspend():
+                self._suspend(message)
+            case Resume():
+                self._resume(message)
+            case Retire():
+                self._retire(message)
+            case TryVersion():
+                self._begin_trial(message)
+            case VersionTried():
+                self._note_tried(message)
+            case Keep():
+                self._keep(message)
+            case Dissolve():
+                self._dissolve(message)
+            case Announce():
+                row = ReplicaRow.of(message)
+                runner.revision += 1
+                runner.in_own_scope(lambda: self._note_announced(message.peer_id, row))
+                self._session_runner.events.append(SessionEvent("announced", 0))
+            case ForgetMember():
+                runner.in_own_scope(lambda: self.system.forget_member(message.peer_id))
+            case NoteAbsence():
+                runner.in_own_scope(lambda: self.system.note_absence(message, runner.now_ns))
+            case UseToken():
+                runner.revision += 1
+                if message.expires_s == KEPT_FOR_GOOD_S and runner.level >= levels.REVOKES_TOKENS:
+                    runner.user_commands += 1  # the revocation of an API token is data (SAFETY 9)
+                runner.in_own_scope(lambda: self._tokens.note(message, runner.wall_ns // 1_000_000_000))
+            case SetQuota():
+                runner.set_quota(message.size_bytes, message.is_automatic)
+            case AdaptQuota():
+                quota = self.system.quota
+                is_automatic = quota is None or quota.is_automatic
+                runner.set_quota(
+                    message.size_bytes if quota is None or is_automatic else quota.size_bytes, is_automatic
+                )
+            case EvictHistory():
+                self._evict_history(message)
+            case ReportMemory():
+                memory = MemoryRow(message.limit_bytes, max(1, message.namespaces))
+                runner.in_own_scope(lambda: self.system.memory.__setitem__(message.peer_id, memory))
+            case Tick():
+                pass
+            case SetWall():
+                self._set_wall(message.wall_ns)
+            case _:
+                raise InvalidCommand(worded("{message_tag} is not a known system command", message_tag=message.tag))
+
+    def _note_announced(self, peer_id: str, row: ReplicaRow) -> None:
+        self.system.replicas[peer_id] = row
+        if self.system.retired:
+            self.system.forget_retired()
+
+    def plan_evictions(self, size_bytes: int, spared: int) -> list[EvictHistory]:
+        """Return the commands that evict the next batch of history, up to ``size_bytes``. Call this between entries."""
+        planned = []
+        for name, used_bytes in largest_first(self.tables, self._fsms.values()).items():
+            chosen = self._runner.evictable(name, Wanted(size_bytes, MAX_EVICTED, spared))
+            if chosen.records:
+                planned.append(EvictHistory(name, used_bytes - chosen.size_bytes, spared))
+            size_bytes -= chosen.size_bytes
+            if size_bytes <= 0 or chosen.records == MAX_EVICTED:
+                break
+        return planned
+
+    def _evict_history(self, command: EvictHistory) -> None:
+        runner = self._runner
+        runner.revision += 1
+        excess_bytes = largest_first(self.tables, runner.fsms.values()).get(command.fsm_name, 0) - command.target_bytes
+        if excess_bytes > 0:
+            chosen = runner.evictable(command.fsm_name, Wanted(excess_bytes, MAX_EVICTED, command.spared))
+            runner.in_own_scope(lambda: runner.evict(chosen))
+
+    def _keep(self, command: Keep) -> None:
+        runner = self._runner
+        decision, known = Decision(command.number, command.cluster_id), self.system.decisions.get(0)
+        if known is not None and (decision.number, decision.cluster_id) <= (known.number, known.cluster_id):
+            return
+        runner.revision = max(runner.revision + 1, command.floor)
+
+        def keep() -> None:
+            self.system.decisions[0] = decision
+            if command.raises_ids:
+                self.system.raise_id_floor(runner.revision)
+
+        runner.in_own_scope(keep)
+
+    def _dissolve(self, command: Dissolve) -> None:
+        if command.decision:
+            is_right = self.system.decisions.get(0) == Decision(command.decision, command.into)
+        else:
+            is_right = self.is_pristine
+        if is_right:
+            self._runner.revision += 1
+            ending = Ending(command.into, command.contacts, self.has_data)
+            self._runner.in_own_scope(lambda: self.system.endings.__setitem__(0, ending))
+
+    def begin_anew(self, floor: int, *, raises_ids: bool) -> None:
+        """Prepare a restored state to start a new cluster, whose revisions continue at ``floor``.
+
+        - If the old cluster was dissolved into another, or an operator chose between the two, that record is deleted.
+        - A migration that is under way is given up. The new cluster begins it again.
+        - Plugins that are not installed in this process are suspended.
+        - The tables that a bundled plugin lists in ``cleared_by_restore`` are emptied.
+        - Each installed plugin's digest (the hash of its declarations) is recomputed, because the restored state may
+          come from the first tauraft version, which used another format.
+        """
+        runner = self._runner
+        runner.revision = floor
+        self.activation.abandon_migration(runner.paused)
+
+        def begin() -> None:
+            if raises_ids:
+                self.system.raise_id_floor(floor)
+            if runner.paused:
+                self.system.trials.pop(runner.paused, None)
+            self.system.endings.pop(0, None)
+            self.system.decisions.pop(0, None)
+            for name, fsm in runner.fsms.items():
+                active = self.system.manifest[name]
+                if isinstance(fsm, Unknown):
+                    self.system.manifest[name] = replace(active, suspended=AWAITED)
+                else:  # the first tauraft version stored digests in a different form
+                    self.system.manifest[name] = replace(active, digest=self.registry.digest_of(name, fsm.version))
+
+        runner.in_own_scope(begin)
+        runner.in_own_scope(self._clear_for_restore)
+
+    def _clear_for_restore(self) -> None:
+        for name, fsm in self._fsms.items():
+            self.tables.writer = name
+            for table_name in FsmOptions(type(fsm)).cleared_by_restore:
+                table = getattr(fsm, table_name)
+                for key in list(table):
+                    del table[key]
+        self.tables.writer = SYSTEM
+
+    def _set_wall(self, wall_ns: int) -> None:
+        runner = self._runner
+        if wall_ns >= runner.wall_ns:
+            return  # a duplicate proposal; the first one has already set the clock
+        runner.revision += 1
+        step = WallStep(runner.now_ns, runner.wall_ns, wall_ns, runner.context.proposer)
+        runner.wall_ns = runner.context.wall_ns = wall_ns
+
+        def note() -> None:
+            self.system.note_wall_step(runner.revision, step)
+            self.timers.wall_was_set_back(wall_ns)
+
+        runner.in_own_scope(note)
+
+    # The manifest.
+
+    def _must_have_plugins(self, batch: Batch, index: int) -> None:
+        """Raise ``PluginMissing`` if this entry activates a plugin version or schema that this process cannot run."""
+        versions = {name: row.version for name, row in self.system.manifest.items()}
+        schemas: dict[str, StoredSchema | None] = dict(self.system.schemas)
+        for session, _, _, _, payload, *_ in batch.items:
+            is_relevant = not session and (_ACTIVATES in payload or _DESCRIBES in payload)
+            command = self.registry.decode(payload) if is_relevant else None
+            if isinstance(command, Activate) and versions.get(command.fsm_name, 0) < command.version:
+                wanted = command.fsm_name, command.version, command.digest
+                schema = self._schema_after(command, batch, index) if self.registry.is_edited(*wanted) else None
+                self.registry.must_run(*wanted, command.package, schema)
+                versions[command.fsm_name] = command.version
+            elif isinstance(command, Describe) and versions.get(command.fsm_name) == command.version:
+                stored = schemas[command.fsm_name] = after_describing(schemas.get(command.fsm_name), command)
+                if stored is not None and not isinstance(self._fsms.get(command.fsm_name), Unknown):
+                    self.registry.must_match(command.fsm_name, stored)
+
+    def _must_resume_migration(self, row: Migration) -> None:
+        """Raise ``PluginMissing``, because the state was loaded without the classes of the migration that it is in."""
+        for version in (self.system.manifest[self._runner.paused], row):
+            self.registry.must_run(self._runner.paused, version.version, version.digest, version.package)
+
+    def _schema_after(self, activation: Activate, batch: Batch, index: int) -> bytes | None:
+        """Return the schema that the log stores soon after ``activation``, which is in the entry ``index``, or None."""
+        wanted = activation.fsm_name, activation.version
+        later = [self.batch_of(entry) for entry in self.entries_after(index) if entry.kind is EntryKind.BATCH]
+        for session, _, _, _, payload, *_ in [item for one in (batch, *later) for item in one.items]:
+            command = self._read(payload) if not session and _DESCRIBES in payload else None
+            if isinstance(command, Describe) and (command.fsm_name, command.version) == wanted:
+                return command.schema
+        return None
+
+    def _describe(self, command: Describe) -> None:
+        name, schemas = command.fsm_name, self.system.schemas
+        active = self.system.manifest.get(name)
+        if active is not None and active.version == command.version:
+            row = after_describing(schemas.get(name), command)
+            if row is not None and row != schemas.get(name):
+                self._runner.in_own_scope(lambda: schemas.__setitem__(name, row))
+
+    def _raise_level(self, level: int) -> None:
+        runner = self._runner
+        if level <= runner.level:
+            return  # a duplicate proposal
+        runner.revision += 1
+        row = ActiveVersion(level, levels.DIGEST, "tauraft")
+        runner.in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
+        before, runner.level = runner.level, level
+        BELOW_LEVEL_4.set(level < levels.IGNORES_IDENTITY)  # for the rest of this entry
+        BELOW_LEVEL_5.set(level < levels.INDEXES_SKIP_NONE)
+        if level >= levels.KEEPS_SCHEMAS:
+            BELOW_LEVEL_3.set(False)  # for the rest of this entry; ``apply`` restores it
+            for fsm in runner.fsms.values():
+                for name, table in own_tables(fsm).items():
+                    # Undo any replacement of a table, which handlers could do below level 3.
+                    use_table(fsm, name, table)
+        self._notifications.tell_level(before)
+
+    def _suspend(self, command: Suspend) -> None:
+        active = self.system.manifest.get(command.fsm_name)
+        if active is None or active.version != command.version or active.suspended:
+            return
+        self._runner.revision += 1
+        suspended = replace(active, suspended=command.why)
+        self._runner.in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, suspended))
+        row = self.system.migrations.get(command.fsm_name)
+        if row is not None and row.postponed is None:  # the migration itself may be what differs between the replicas
+            self.activation.abandon_migration(command.fsm_name)
+            self.activation.note_failed(
+                Activate(command.fsm_name, row.version, row.digest), "the plugin was suspended meanwhile"
+            )
+
+    def _retire(self, command: Retire) -> None:
+        runner = self._runner
+        name = command.fsm_name
+        fsm = runner.fsms.get(name)
+        if fsm is None:
+            return
+        runner.revision += 1
+        self.activation.abandon_migration(name)
+        runner.fsms = {other: active for other, active in runner.fsms.items() if other != name}
+        runner.handlers.clear()
+        self.tables.consist_of([table for table in self.tables if table.owner != name])
+        self.forget_plugin(name)
+        runner.in_own_scope(lambda: self.system.retired.__setitem__(name, fsm.version))
+        self.activation.reshaped.append(name)
+        self._answers.end_waits(name, (), "the plugin was retired")
+        self._answers.deliver_effects()
+
+    def forget_plugin(self, name: str) -> None:
+        """Delete a plugin's system records: its version, trial, schema, timers and queued handler calls."""
+        system = self.system
+        self.activation.abandon_migration(name)
+
+        def forget() -> None:
+            system.manifest.pop(name, None)
+            system.trials.pop(name, None)
+            system.schemas.pop(name, None)
+            for place in [place for place, call in system.missed_calls.items() if call.fsm == name]:
+                del system.missed_calls[place]
+            if name == self._runner.paused:
+                self._postponed.forget_calls()
+            for (_, key), _ in list(system.timer_places.under(name)):
+                self.timers.cancel(name, key)
+
+        self._runner.in_own_scope(forget)
+
+    def _resume(self, command: Resume) -> None:
+        runner = self._runner
+        active = self.system.manifest.get(command.fsm_name)
+        if command.fsm_name in self.system.retired:
+            runner.revision += 1
+            runner.in_own_scope(lambda: self.system.retired.pop(command.fsm_name))
+        if active is None or not active.suspended:
+            return
+        runner.revision += 1
+        running = replace(active, suspended="")
+        runner.in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, running))
+        self._notifications.tell_missed(runner.fsms[command.fsm_name])
+
+    def _begin_trial(self, command: TryVersion) -> None:
+        runner = self._runner
+        active = self.system.manifest.get(command.fsm_name)
+        if active is None:  # the plugin has no rows to migrate, so the leader activates it without a trial
+            runner.in_own_scope(lambda: self.system.trials.pop(command.fsm_name, None))
+            return
+        if active.version >= command.version or command.fsm_name == runner.paused:
+            return
+        earlier = self.system.trials.get(command.fsm_name)
+        if earlier is not None and earlier.failure == ABANDONED and command.version <= earlier.version:
+            return
+        runner.revision += 1
+        trial = Trial(command.version, command.digest, runner.revision)
+        runner.in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, trial))
+        self.on_trial(command)
+
+    def _note_tried(self, command: VersionTried) -> None:
+        trial = self.system.trials.get(command.fsm_name)
+        if trial is None or trial.number != command.number:
+            return  # a newer trial has begun
+        self._runner.revision += 1
+        told = trial.with_result(command)
+        self._runner.in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, told))
+
+    def run_as(self, other: Machine, names: Iterable[str]) -> None:
+        """Prepare this new machine as a scratch copy of ``other``, on which a plugin's upgrade can be tested safely.
+
+        This copies the revision and the clocks. It also creates the plugins listed in ``names``, in the versions that
+        ``other`` runs. Their tables start empty, and the caller copies the rows in.
+        """
+        runner = self._runner
+        runner.revision, runner.level = other.revision, other.level
+        runner.now_ns, runner.wall_ns = other.now_ns, other.wall_ns
+        self.timers.order, self.activation.is_trial = other.timers.order, True
+        for name in names:
+            fsm = self.registry.make(name, other._fsms[name].version)
+            runner.fsms[name] = fsm
+            runner.add_tables(fsm)
+
+    # Snapshots.
+
+    def freeze(self) -> MachineView:
+        """Return a copy-on-write view of the whole state at the current log index. Close it after use."""
+        return MachineView(self)
+
+    def load(self, meta: SnapshotMeta, extra: bytes, rows: Iterable[tuple[str, bytes, bytes]]) -> None:
+        """Replace the whole state with a snapshot. On ``PluginMissing`` or ``SnapshotCorrupt``, nothing has changed."""
+        self.adopt(read_image(self, meta, extra, rows))
+
+    def discard_rows(self) -> list[Any]:
+        """Drop the plugins, their rows, the timers and the request ids, to free memory for loading a snapshot.
+
+        Until ``adopt`` installs the snapshot, no entry may be applied, and queries are refused. The small system tables
+        are kept, because they hold the other members' addresses. Return the old rows, which the caller should free in a
+        worker thread.
+        """
+        runner = self._runner
+        dropped = [table for table in self.tables if table.owner != SYSTEM or table.name in TIMER_TABLES]
+        before = [table.clear_unrecorded() for table in dropped]
+        self.tables.consist_of(self.system.tables())
+        runner.replace_fsms({})
+        runner.successor = None
+        self._answers.requests = RequestLedger()
+        runner.is_discarded = True
+        self.generation += 1
+        self.checkpoints.restart(runner.now_ns)
+        self.change_log.restart(runner.revision, runner.now_ns)
+        return before
+
+    def adopt(self, state: PreparedState) -> list[Any]:
+        """Install a snapshot that ``read_image`` has prepared, by swapping in its tables without copying rows.
+
+        Return the old rows, which the caller should free in a worker thread.
+        """
+        runner = self._runner
+        before = self.tables.adopt([*self.system.tables(), *state.tables], state.loaded)
+        runner.replace_fsms(state.fsms)
+        runner.successor, runner.is_discarded = state.successor, False
+        runner.paused = next(iter(self.system.migrations), "")
+        self.sessions.replace(state.sessions)
+        self._answers.requests = state.requests or RequestLedger()
+        runner.revision, runner.now_ns, runner.wall_ns = state.revision, state.now_ns, state.wall_ns
+        runner.user_commands, self.timers.order = state.user_commands, state.order
+        runner.level = self.system.level
+        runner.quota_bytes = NO_QUOTA if self.system.quota is None else self.system.quota.size_bytes or NO_QUOTA
+        self.checkpoints.restart(state.now_ns)
+        meta = state.meta
+        self.applied_index, self.applied_term, self.membership = meta.index, meta.term, meta.membership
+        self.generation += 1
+        self.receipts.restart(meta.index)
+        self.plugin_timers.restart()
+        self.change_log.restart(state.revision, state.now_ns)
+        for warning in state.warnings:
+            self.warn(warning)
+        return before
+
+    def warn(self, warning: str) -> None:
+        """Log a warning about this process's plugins once, and keep it for the status."""
+        if warning not in self.warnings:
+            self.warnings.append(warning)
+            get_logger("tauraft.plugins").warning("%s", warning)

@@ -1,0 +1,314 @@
+"""Implements the ``context`` argument of plugin handlers: ``Context`` for commands, ``QueryContext`` for queries.
+
+A context holds the revision, the times, the session and the random generator, and forwards a handler's actions to the
+``Runner``.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from datetime import UTC, timedelta
+from random import Random
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
+
+from tauraft.errors import InvalidCommand, Refused, TauraftError, hide_text
+from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
+from tauraft.fsm.codecs.dates import datetime
+from tauraft.fsm.codecs.payloads import decode_answer, encode_message
+from tauraft.fsm.declarations.misuse import missing_call
+from tauraft.fsm.wording import worded
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.timers import END
+from tauraft.util.names import SYSTEM, is_bundled
+
+if TYPE_CHECKING:
+    from tauraft.server.state_machine.runner import Runner
+
+AGAIN_NS: Final = 10_000_000  # the delay when a timer's command schedules a timer that is already due
+# Below this level, ``schedule`` and ``run`` fail for typed arguments, because released versions logged such failures.
+TYPED_ARGUMENTS: Final = 4
+R = TypeVar("R")
+K = TypeVar("K")
+V = TypeVar("V")
+F = TypeVar("F", bound=FSM)
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class CommandContext:
+    """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
+
+    __slots__ = ("_machine", "_random", "fsm", "index", "message", "now_ns", "proposer", "revision", "sequence",
+                 "session", "term", "wall_ns")  # fmt: skip
+
+    def __init__(self, machine: Runner) -> None:
+        self._machine = machine
+        self._random: Random | None = None
+        self.revision = self.index = self.term = self.now_ns = self.wall_ns = 0
+        self.session: int | None = None
+        self.sequence = 0
+        self.proposer = ""
+        self.fsm = ""
+        self.message: Message[Any] | None = None
+
+    def enter(self, fsm: str, session: int | None, sequence: int, revision: int, message: Message[Any] | None) -> None:
+        self.fsm, self.session, self.sequence, self.revision, self.message = fsm, session, sequence, revision, message
+        self._random = None
+
+    @property
+    def random(self) -> Random:
+        if self._random is None:
+            self._random = Random(self.revision)
+        return self._random
+
+    @property
+    def level(self) -> int:
+        return self._machine.level
+
+    @property
+    def wall_time(self) -> datetime:
+        return wall_time_of(self.wall_ns)
+
+    @property
+    def id_floor(self) -> int:
+        return self._machine.system.id_floor
+
+    def new_revision(self) -> int:
+        self._machine.revision += 1
+        return self._machine.revision
+
+    def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
+        if self.message is None or type(self.message) is not kind:
+            try:
+                name = kind.__name__
+            except (
+                AttributeError
+            ) as error:  # its class and text must stay, because the command's result depends on them
+                example = type(kind if self.message is None else self.message).__name__
+                error.add_note(f"pass the command's class, as in context.wait({example})")
+                raise
+            raise TypeError(f"context.wait({name}) may only be called by the handler of {name}")
+        if self.session is None:
+            raise TypeError("context.wait cannot be used in a command that a timer runs, because it has no caller")
+        if line is None:
+            return Ticket(self.session, self.sequence, self.revision)
+        if not isinstance(line, str):
+            raise TypeError(f"line must be a str, got {type(line).__name__}")
+        place = self._machine.lines.offer(self.session, kind, line, self.revision, self._machine.now_ns)
+        return Ticket(self.session, self.sequence, place)
+
+    def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
+        # Encode the answer while the handler runs, so that a value of the wrong type fails and rolls back this command.
+        self._machine.answer_ticket(ticket, value)
+
+    def schedule(
+        self,
+        key: str,
+        at_ns: timedelta | datetime | int,
+        command: Command[Any],
+        *,
+        clock: Literal["cluster", "wall"] | None = None,
+    ) -> None:
+        try:
+            payload = self._machine.registry.encode(command)
+        except TypeError as error:
+            if advice := missing_call(command):
+                error.add_note(advice)  # the text must stay: the handler may have stored it
+            raise
+        if isinstance(at_ns, (timedelta, datetime)):
+            if self.level < TYPED_ARGUMENTS:
+                # This is the error of released versions. Its text must stay, because the handler may have stored it.
+                try:
+                    operator.le(at_ns, 0)
+                except TypeError as error:
+                    error.add_note(self._needs_level("schedule", at_ns))
+                    raise
+            at_ns, clock = deadline_of(at_ns, clock, self.now_ns)
+        elif not is_bundled(self.fsm) and (fsm := self._machine.fsms.get(self.fsm)) is not None:
+            _, handler = self._machine.monitor.running or ("", "")
+            self._machine.timer_units.check(
+                type(fsm), handler, command.tag, at_ns, clock == "wall", self.now_ns, self.wall_ns
+            )
+        clock_ns = self.wall_ns if clock == "wall" else self.now_ns
+        if at_ns <= clock_ns:
+            # Queue the overdue timer behind the timers that are already due. If a timer's command scheduled it, also
+            # add a delay. Otherwise a timer that keeps rescheduling itself in the past would starve all other timers.
+            at_ns = clock_ns + (AGAIN_NS if self.session is None else 0)
+        # The timer table belongs to the system, but is written in the running command's transaction. If the command is
+        # rolled back, its timers are too.
+        self._in_timers(lambda: self._machine.timers.schedule(self.fsm, key, at_ns, payload, clock == "wall"))
+
+    def cancel(self, key: str) -> None:
+        self._in_timers(lambda: self._machine.timers.cancel(self.fsm, key))
+
+    def log(self, severity: int, message: str) -> None:
+        if type(severity) is not int or type(message) is not str:
+            raise TypeError("context.log takes a severity, such as logging.WARNING, and a str")
+        self._machine.log_lines.append((self.fsm, severity, message))
+
+    def _in_timers(self, act: Callable[[], object]) -> None:
+        tables = self._machine.tables
+        writer, tables.writer = tables.writer, SYSTEM
+        try:
+            act()
+        finally:
+            tables.writer = writer
+
+    def read(self, fsm: type[F]) -> F:
+        return self._machine.read_for(self.fsm, fsm)
+
+    def is_held(self, token: int) -> bool:
+        return self._machine.is_held(token)
+
+    @overload
+    def run(self, part: Message[R]) -> R: ...
+    @overload
+    def run(self, part: bytes) -> bytes: ...
+    def run(self, part: Any) -> Any:
+        if self.message is None:
+            raise TypeError("context.run may only be called by the handler of a command")
+        kept = self.fsm, self.message, self._random
+        tables = self._machine.tables
+        try:
+            if isinstance(part, Message) and self.level >= TYPED_ARGUMENTS:
+                return decode_answer(part, self._machine.run_part(encode_message(part), self.session, self.sequence))
+            return self._machine.run_part(part, self.session, self.sequence)
+        except TauraftError as error:
+            if self.level >= levels.IGNORES_ERROR_TEXTS:
+                hide_text(error)  # the handler could store the text, or return it (SAFETY 53)
+            raise
+        except TypeError as error:
+            if isinstance(part, Message) and self.level < TYPED_ARGUMENTS:
+                error.add_note(self._needs_level("run", part))  # the text must stay: the handler may have stored it
+            elif advice := missing_call(part):
+                error.add_note(advice)
+            raise
+        finally:
+            self.fsm, self.message, self._random = kept
+            tables.writer = self.fsm
+
+    def _needs_level(self, method: str, argument: object) -> str:
+        return (
+            f"context.{method} accepts a {type(argument).__name__} only from cluster level {TYPED_ARGUMENTS} on, and this "
+            f"command ran at level {self.level}; upgrade tauraft on all members"
+        )
+
+
+class SessionlessContext(CommandContext):
+    """The context of a command whose caller has no session (docs/internals/detached-sessions.md).
+
+    Such a command runs in a temporary session. ``readers`` lists the plugins that have read the ``session`` attribute.
+    Only those plugins can have granted something, such as a lock, to the temporary session.
+    """
+
+    __slots__ = ("_session", "readers")
+
+    def __init__(self, machine: Runner) -> None:
+        self.readers: dict[str, None] = {}
+        super().__init__(machine)
+
+    def replacing(self, usual: CommandContext) -> SessionlessContext:
+        """Prepare this context to stand in for ``usual`` during one command, and return it.
+
+        This is for a command whose caller has no session, such as an HTTP request that acquires nothing. The current
+        log entry's index, term, timestamps and proposer are copied from ``usual``.
+        """
+        self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
+        self.term = usual.term
+        self.readers.clear()
+        return self
+
+    @property
+    def session(self) -> int | None:
+        self.readers[self.fsm] = None
+        return self._session
+
+    @session.setter
+    def session(self, session: int | None) -> None:
+        self._session = session
+
+    def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
+        raise needs_session(kind)
+
+
+def needs_session(command: Message[Any] | type[Message[Any]]) -> Refused:
+    return Refused(
+        "needs-session",
+        f"{command.fsm}/{command.tag} may wait or hold something, so it needs a session; nothing changed",
+    )
+
+
+class AnswerContext:
+    """Implements ``tauraft.fsm.QueryContext`` for one query."""
+
+    __slots__ = ("_fsm", "_machine", "_now_ns", "_wall_ns")
+
+    def __init__(self, machine: Runner, fsm: str, now_ns: int, wall_ns: int) -> None:
+        self._machine = machine
+        self._fsm = fsm
+        self._now_ns = now_ns
+        self._wall_ns = wall_ns
+
+    @property
+    def now_ns(self) -> int:
+        self._machine.time_reads += 1
+        return self._now_ns
+
+    @property
+    def wall_ns(self) -> int:
+        self._machine.time_reads += 1
+        return self._wall_ns
+
+    @property
+    def wall_time(self) -> datetime:
+        return wall_time_of(self.wall_ns)
+
+    @property
+    def revision(self) -> int:
+        return self._machine.revision
+
+    @property
+    def level(self) -> int:
+        return self._machine.level
+
+    def read(self, fsm: type[F]) -> F:
+        return self._machine.read_for(self._fsm, fsm)
+
+    def at(self, table: Table[K, V], revision: int) -> PastTable[K, V]:
+        if self._machine.tables.in_scope:
+            raise InvalidCommand(worded("a query inside a transaction cannot read an earlier revision"))
+        return self._machine.change_log.at(table, revision)
+
+
+def wall_time_of(wall_ns: int) -> datetime:
+    """Return a time of the wall clock as a ``datetime`` in UTC, rounded down to microseconds."""
+    return EPOCH + timedelta(microseconds=wall_ns // 1000)
+
+
+def deadline_of(when: timedelta | datetime, clock: str | None, now_ns: int) -> tuple[int, Literal["cluster", "wall"]]:
+    """Return a timer's deadline in nanoseconds, and its clock. ``clock`` is what the handler has passed, if anything."""
+    implied: Literal["cluster", "wall"]
+    if isinstance(when, timedelta):
+        kind, implied, limit = "timedelta", "cluster", "ends within 292 years of the cluster's start"
+        at_ns = now_ns + _nanoseconds(when)
+    elif when.utcoffset() is None:
+        raise ValueError(
+            "context.schedule expects a datetime with a time zone, got a naive one; pass tzinfo=UTC, or compute the "
+            "time from context.wall_time"
+        )
+    else:
+        kind, implied, limit = "datetime", "wall", "is between 1677-09-22 and 2262-04-11"
+        at_ns = _nanoseconds(when - EPOCH)
+    if clock not in (None, implied):
+        raise ValueError(
+            f"context.schedule puts a {kind} on the {implied} clock, got clock={clock!r}; leave out clock=, and pass a "
+            "timedelta for the cluster clock or a datetime for the wall clock"
+        )
+    if abs(at_ns) > END:
+        raise ValueError(f"context.schedule expects a {kind} that {limit}, got {when}")
+    return at_ns, implied
+
+
+def _nanoseconds(duration: timedelta) -> int:
+    # The result is replicated, so all arithmetic is on integers. A float cannot hold today's time in nanoseconds.
+    return ((duration.days * 86_400 + duration.seconds) * 1_000_000 + duration.microseconds) * 1000

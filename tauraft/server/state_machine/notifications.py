@@ -1,0 +1,137 @@
+"""Notifies plugins that a command was withdrawn, that a session has ended, or that the cluster level has risen.
+
+A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers. It is queued while the plugin is paused
+(``postponed``) or suspended (``System.missed_calls``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import msgpack
+
+from tauraft.fsm import FSM, Ticket
+from tauraft.fsm.declarations.options import FsmOptions
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.postponed import PostponedWork
+from tauraft.server.state_machine.runner import Raised, Runner
+from tauraft.server.state_machine.sessions.answers import Answers
+from tauraft.server.state_machine.tables import MissedCall, PostponedCall
+from tauraft.util.names import SYSTEM
+
+MAX_PORTIONS: Final = 10_000  # the most calls of @session_ended for one session when a suspended plugin resumes
+
+
+class Notifications:
+    """Calls the handlers that have no caller, and keeps the calls that suspended plugins miss."""
+
+    def __init__(self, runner: Runner, answers: Answers, postponed: PostponedWork) -> None:
+        self._runner = runner
+        self._answers = answers
+        self._postponed = postponed
+        self._tables = runner.tables
+        self._system = runner.system
+
+    def tell_ended(self, fsm: FSM, session_id: int) -> bool:
+        """Call a plugin's ``@session_ended`` handlers. Return True if they have more to release in another call."""
+        runner = self._runner
+        if fsm.fsm_name == runner.paused:
+            row, successor = self._system.migrations[runner.paused], runner.successor
+            will_handle = row.handles_ends if row.trial else successor and successor.new.session_ended_handlers()
+            if fsm.session_ended_handlers() or will_handle:
+                is_harmless = runner.level >= levels.READS_PAST_ENDS and not runner.may_hold([fsm], session_id)
+                self._tables.writer = SYSTEM
+                self._postponed.add_call(PostponedCall(session_id, is_harmless=is_harmless))
+            return False
+        answers = [
+            self._guarded(fsm.fsm_name, None, 0, lambda run=handler: run(fsm, session_id, runner.context))  # type: ignore[misc]
+            for handler in fsm.session_ended_handlers()
+        ]
+        return runner.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
+
+    def tell_withdrawn(
+        self, session_id: int, sequence: int, payload: bytes, revision: int, *, has_ended: bool = False
+    ) -> None:
+        """Call the ``@withdraws`` handler for ``payload``, which is an encoded command of a plugin."""
+        runner = self._runner
+        owner = msgpack.unpackb(payload)[0]
+        if runner.paused and owner == runner.paused:
+            self._postponed.add_call(PostponedCall(session_id, sequence, payload, revision, has_ended))
+            return
+        if runner.why_suspended(owner) is not None:
+            self.note_missed(MissedCall(owner, session_id, sequence, payload, revision))
+            return
+        message = runner.decode_stored(payload)
+        handler = None if message is None else runner.withdraw_handler(message)
+        if message is not None and handler is not None:
+            ticket: Ticket[Any] = Ticket(session_id, sequence, revision)
+            fsm = runner.fsms[message.fsm]
+            caller = None if has_ended else session_id
+            self._guarded(message.fsm, caller, sequence, lambda: handler(fsm, message, ticket, runner.context))
+
+    def tell_level(self, before: int) -> None:
+        """Call the methods that bundled plugins have declared for the levels above ``before``, up to the current one."""
+        runner = self._runner
+        for name, fsm in sorted(runner.fsms.items()):
+            for method, level in FsmOptions(type(fsm)).called_at_level.items():
+                if before < level <= runner.level and runner.why_suspended(name) is None:
+                    self._guarded(name, None, 0, partial(getattr(fsm, method), runner.context))
+
+    def tell_postponed(self, name: str, call: PostponedCall) -> bool:
+        """Call a handler of the plugin ``name``, and return whether it has to be called again."""
+        fsm = self._runner.fsms.get(name)
+        self._runner.revision += 1
+        if fsm is None:
+            return False  # the plugin was retired
+        if call.payload:
+            self.tell_withdrawn(call.session, call.sequence, call.payload, call.revision, has_ended=call.has_ended)
+            return False
+        if self._runner.why_suspended(name) is not None:
+            self.note_missed(MissedCall(name, call.session))
+            return False
+        return self.tell_ended(fsm, call.session) and call.portions < MAX_PORTIONS
+
+    def has_missed(self, call: MissedCall) -> bool:
+        # The search begins with the newest call, because the session's previous batch was only a moment ago.
+        return any(queued == call for _, queued in self._system.missed_calls.range(reverse=True))
+
+    def note_missed(self, call: MissedCall) -> None:
+        last = self._system.missed_calls.last()
+        place = 0 if last is None else last[0] + 1
+        self._runner.in_own_scope(lambda: self._system.missed_calls.__setitem__(place, call))
+
+    def tell_missed(self, fsm: FSM) -> None:
+        """Deliver the notifications that a plugin missed while it was suspended, and reschedule its overdue timers."""
+        name = fsm.fsm_name
+        for place, call in [(place, call) for place, call in self._system.missed_calls.items() if call.fsm == name]:
+            self._runner.in_own_scope(lambda place=place: self._system.missed_calls.__delitem__(place))  # type: ignore[misc]
+            if call.payload:
+                self.tell_withdrawn(call.session, call.sequence, call.payload, call.revision, has_ended=True)
+            else:
+                for _ in range(MAX_PORTIONS):
+                    if not self.tell_ended(self._runner.fsms[name], call.session):  # it may have woken
+                        break
+        self._runner.in_own_scope(lambda: self._postponed.unpark(name))
+
+    def _guarded(self, fsm: str, session: int | None, sequence: int, run: Callable[[], object]) -> object:
+        """Run a ``@withdraws`` or ``@session_ended`` handler, which has no caller to report an error to.
+
+        If the handler raises, its changes are rolled back and the cluster continues.
+        """
+        runner = self._runner
+
+        def react() -> object:
+            self._tables.writer = fsm
+            runner.context.enter(fsm, session, sequence, runner.revision, None)
+            return runner.monitor.call(fsm, "withdraws" if sequence else "session_ended", run)
+
+        runner.trace.note_run(fsm)
+        returned = runner.attempt(react)
+        if isinstance(returned, Raised):
+            returned.release()
+        else:
+            runner.finish_scope(0, session)
+        self._answers.deliver_effects()
+        return returned

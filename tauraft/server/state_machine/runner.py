@@ -1,0 +1,801 @@
+"""Runs the code of plugins.
+
+Each command runs in a *scope*: a transaction on the tables, which is committed or rolled back as a whole.
+
+``Runner`` runs one command, query or transaction part, and tracks the active version of each plugin.
+The other parts of ``Machine`` decide what runs in which order, and store the answers in the sessions.
+
+If a plugin's code raises any exception, even ``SystemExit``, its changes are rolled back identically on every replica.
+The one exception that is not caught is ``MemoryError``. It stops this replica, because other replicas may have enough
+memory and get a different result.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar, cast
+
+from tauraft import errors
+from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
+from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
+from tauraft.fsm.codecs.codec import INT_MAX, compile_codec, names_of
+from tauraft.fsm.codecs.payloads import check_answer, encode_answer
+from tauraft.fsm.declarations.attributes import all_tables, watching_mutations
+from tauraft.fsm.declarations.collisions import is_handler
+from tauraft.fsm.history import KeepsHistory
+from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.tables import TableSet
+from tauraft.fsm.wording import worded
+from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
+from tauraft.protocol import AnswerKind
+from tauraft.protocol.operators import ListSessions
+from tauraft.protocol.system import Barrier, Transaction
+from tauraft.records import dataclass
+from tauraft.server.state_machine import eviction, levels, quota
+from tauraft.server.state_machine.catalog import Dormant
+from tauraft.server.state_machine.change_log import ChangeLog, RevisionChanges
+from tauraft.server.state_machine.handlers.context import AnswerContext, CommandContext
+from tauraft.server.state_machine.handlers.interpreter import (
+    follows_recursion_error,
+    run_with_whole_stack,
+    standard_decimals,
+)
+from tauraft.server.state_machine.handlers.monitor import HandlerMonitor, blame
+from tauraft.server.state_machine.handlers.plugin_errors import Explanations
+from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
+from tauraft.server.state_machine.handlers.timer_units import TimerUnits
+from tauraft.server.state_machine.registry import Registry
+from tauraft.server.state_machine.replay.plugin_trace import PluginTrace
+from tauraft.server.state_machine.sessions import stored_errors
+from tauraft.server.state_machine.sessions.places import Lines
+from tauraft.server.state_machine.sessions.store import Sessions
+from tauraft.server.state_machine.tables import QuotaRow, System
+from tauraft.server.state_machine.timers import Timers
+from tauraft.server.state_machine.upgrades.successor import Successor
+from tauraft.types import Sample
+from tauraft.util.names import SYSTEM, is_bundled
+
+NO_QUOTA: Final = INT_MAX
+R = TypeVar("R")
+F = TypeVar("F", bound=FSM)
+# The result of a command: (kind of answer, encoded answer, whether it can be withdrawn). The kind is None if the
+# command waits.
+Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
+# The result of a command that was rolled back because it needs the paused plugin. Compare it by identity.
+POSTPONED: Final[Result] = (None, b"postponed", False)
+# What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
+# the timer counter and the count of user commands.
+_Mark: TypeAlias = tuple[int, int, int, int, int, int]
+
+
+class Runner:
+    """Holds the active plugins and their tables, and runs their code."""
+
+    def __init__(self, registry: Registry) -> None:
+        self.registry = registry
+        self.tables = TableSet()
+        self.sessions = Sessions()
+        self.system = System()
+        self.add_tables(self.system)
+        self.timers = Timers(self.system)
+        self.lines = Lines(self.sessions, self.system)
+        self.revision = 0
+        self.now_ns = 0
+        self.wall_ns = 0
+        self.level = levels.OLDEST  # the cluster level
+        # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
+        self.user_commands = 0
+        self.is_discarded = False  # the rows were dropped to free memory for loading a snapshot
+        self.fsms: dict[str, FSM] = {}
+        self._awake: set[str] = set()  # the plugins that were awake when a snapshot replaced them
+        self.context = CommandContext(self)
+        self.effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
+        self.changes: list[RevisionChanges] = []
+        # What handlers passed to ``context.log`` during the last entry, as (plugin, severity, message).
+        self.log_lines: list[tuple[str, int, str]] = []
+        self.handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool, bool]] = {}
+        self.trace = PluginTrace()
+        self.quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
+        self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
+        self.quota_refusals = 0  # counted by this process, for the metrics
+        self.time_reads = 0  # how often query handlers have read the time in this process (SAFETY 52)
+        self.evicted_records = 0  # counted by this process
+        self.change_log = ChangeLog(self.tables, self.wake)
+        self._parts = self._depth = self._part_bytes = 0
+        # The nested commands of the current entry that are already decoded.
+        self.read_parts: dict[bytes, Message[Any]] = {}
+        self._has_whole_stack = False
+        self.monitor = HandlerMonitor()
+        self.explanations = Explanations()
+        self.timer_units = TimerUnits()
+        self.leaving: FSM | None = None  # during an upgrade, the plugin's old version
+        self.paused = ""  # the plugin in ``system.migrations``, whose handlers must not run (SAFETY 64)
+        self.successor: Successor | None = None  # the next version of the paused plugin, while its rows are converted
+        # Whether the running command has needed the paused plugin, or None if no command is running.
+        self._is_postponed: bool | None = None
+        # Called with each exception from plugin code, after the rollback. It is only meant for logging.
+        self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
+        self.on_refused_timer: Callable[[RefusedTimer], object] = lambda refused: None  # also only for logging
+
+    def wake(self, name: str) -> FSM | None:
+        """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.
+
+        This only adds empty tables, so it may happen at any moment, and a rollback does not undo it (SAFETY 104).
+        """
+        fsm = self.fsms.get(name)
+        if isinstance(fsm, Dormant):
+            try:
+                fsm = self.fsms[name] = self.monitor.untimed(self.registry.make, name, fsm.version)
+                self.add_tables(fsm)
+            except BaseException as error:  # even a full stack would fail only the members on which it is dormant
+                self.registry.load_failure = error
+                raise
+        return fsm
+
+    def wake_all(self) -> None:
+        for name in self.fsms:
+            self.wake(name)
+
+    def replace_fsms(self, fsms: dict[str, FSM]) -> None:
+        """Install a snapshot's plugins. None goes back to being dormant, because the history still needs its tables."""
+        self._awake.update(name for name, fsm in self.fsms.items() if not isinstance(fsm, Dormant))
+        self.fsms = fsms
+        self.handlers.clear()
+        for name in sorted(self._awake):
+            self.wake(name)
+
+    def now_of_reads_ns(self, cluster_now_ns: int) -> int:
+        """Return the time that a query should see when the cluster's clock shows ``cluster_now_ns``.
+
+        This is normally ``cluster_now_ns``. But suppose that a key expires at 10 s, the clock shows 11 s, and the key's
+        timer has not fired on this replica yet. The query still finds the key, so it is given a time just before 10 s.
+        The rows and the time that a query sees are thus always consistent (docs/internals/sessions.md).
+        """
+        return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
+
+    def answer(self, query: Query[Any], now_ns: int = 0) -> Any:
+        """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry."""
+        fsm = self.wake(query.fsm)
+        handler = None if fsm is None else fsm.query_handler(type(query))
+        if fsm is None or handler is None:
+            self.must_have_rows()
+            if type(query) is ListSessions:
+                return self.sessions.page(query, self._reading(SYSTEM, now_ns).now_ns)
+            raise InvalidCommand(
+                worded(
+                    "no active plugin on this cluster handles the query {query_fsm}/{query_tag}",
+                    query_fsm=query.fsm,
+                    query_tag=query.tag,
+                )
+                + self._hold_on(query.fsm)
+            )
+        suspended = self.why_suspended(query.fsm)
+        if suspended is not None:
+            raise suspended
+        if self.paused and self._must_wait_for(query.fsm):
+            raise self._postpone()
+        handler = watching_mutations(fsm, handler)
+        try:
+            return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
+        except Exception:
+            raise
+        except BaseException as error:  # SystemExit, for example, would stop the whole engine
+            raise RuntimeError(f"the query's handler raised {type(error).__name__}") from error
+
+    def must_have_rows(self) -> None:
+        """Raise ``Suspended`` if this member has no rows at the moment, because it is loading a snapshot."""
+        if self.is_discarded:
+            raise Suspended(
+                "this member is loading a snapshot, and nothing was read; try again, or ask another member",
+                retry_after=1.0,
+            )
+
+    def _reading(self, fsm: str, now_ns: int) -> AnswerContext:
+        if now_ns < self.now_ns:
+            now_ns = self.now_ns
+        # Advance the wall clock from the last entry's timestamp by as much as the cluster time has advanced.
+        wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.timers.next_deadlines_ns()[1])
+        return AnswerContext(self, fsm, now_ns, wall_ns)
+
+    def measurements(self, now_ns: int) -> Iterator[Sample]:
+        """Yield the samples of the active plugins. A plugin whose code fails is logged and contributes none."""
+        self.wake_all()
+        for name, fsm in self.fsms.items():
+            if self.why_suspended(name) is not None:
+                continue
+            try:
+                found = self.monitor.call(name, "measurements", _measure, fsm, self._reading(name, now_ns))
+            except BaseException as error:  # even MemoryError: measuring changes nothing, so this replica can go on
+                if not (type(error) is PluginSuspended and error.plugin == self.paused):
+                    self.on_plugin_error(error)
+                continue
+            yield from found[:MAX_MEASUREMENTS]
+            if len(found) > MAX_MEASUREMENTS:
+                yield Sample("tauraft_measurements_left_out", "gauge", 1.0, (("plugin", name),))
+
+    def read_for(self, reader: str, fsm: type[F]) -> F:
+        leaving = self.leaving
+        if type(leaving) is fsm:
+            return leaving
+        if fsm not in type(self.fsms[reader]).reads:
+            raise TypeError(
+                worded(
+                    "the state machine {reader} may not read {fsm}; add {fsm} to reads= in the class definition of "
+                    "{reader}",
+                    reader=reader,
+                    fsm=fsm.__name__,
+                )
+            )
+        found = self.wake(fsm.fsm_name)
+        if not isinstance(found, fsm):
+            why = (
+                "is not active on this cluster"
+                if found is None
+                else worded(
+                    "runs version {active} on this cluster, and {reader} reads version {wanted}; either make the "
+                    "class of version {active} a subclass of the class of version {wanted}, or upgrade {reader} to "
+                    "read version {active}",
+                    active=found.version,
+                    reader=reader,
+                    wanted=fsm.version,
+                )
+            )
+            raise Refused("not-active", f"{fsm.fsm_name} {why}")
+        if self.paused and self._must_wait_for(fsm.fsm_name):
+            raise self._postpone()
+        return found
+
+    def _must_wait_for(self, name: str) -> bool:
+        """Return whether a reader must wait, because the plugin has yet to see a due timer or the end of a session.
+
+        Code that runs in an entry but outside a command, such as a ``@session_ended`` handler, cannot wait.
+        """
+        system, can_wait = self.system, self._is_postponed is not None or not self.tables.in_scope
+        return can_wait and (name in system.overdue.rows or (name == self.paused and self._must_wait_for_calls()))
+
+    def _must_wait_for_calls(self) -> bool:
+        calls = self.system.postponed_calls.rows
+        if calls and self.system.migrations[self.paused].postponed is None:
+            return not all(call.is_harmless for call in dict.values(calls))
+        return bool(calls)  # the rows change while the plugin catches up, so any call may now have an effect
+
+    def _postpone(self) -> PluginSuspended:
+        """Postpone the running command, even if a handler catches the error that this returns."""
+        if self._is_postponed is not None:
+            self._is_postponed = True
+        return self.why_paused()
+
+    def why_paused(self) -> PluginSuspended:
+        return PluginSuspended(
+            f"{self.paused} is being upgraded; nothing changed. Try again", plugin=self.paused, retry_after=1.0
+        )
+
+    def is_held(self, token: int) -> bool:
+        """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
+        must_wait = False  # decided at the end, because the order of the plugins differs between replicas
+        for name, fsm in self.fsms.items():
+            if not isinstance(fsm, IssuesTokens):
+                continue
+            if self.level < levels.FENCES_ANY_PLUGIN:
+                if not is_bundled(name):
+                    continue
+            elif self.why_suspended(name) is not None:
+                continue  # a suspended plugin's rows may differ between replicas, so they must not affect this write
+            answer = self.attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
+            if isinstance(answer, Raised):
+                answer.release()
+                continue  # a bug in one plugin must not break the fencing of the others
+            self.tables.commit()
+            if answer and self.paused and self._must_wait_for(name):
+                must_wait = True
+            elif answer:
+                self.trace.note_run(name)
+                return True
+        if must_wait:
+            raise self._postpone()
+        return False
+
+    def would_release(self, fsms: Iterable[FSM], session_id: int) -> bool:
+        """Run these plugins' ``@session_ended`` handlers, roll them back, and return whether they changed anything."""
+        mark, before = self.begin(), (len(self.tables.journal), len(self.effects))
+        try:
+            for fsm in fsms:
+                name = fsm.fsm_name
+                if self.why_suspended(name) is not None:
+                    return True
+                self.tables.writer = name
+                self.context.enter(name, None, 0, self.revision, None)
+                for handler in fsm.session_ended_handlers():
+                    has_more = self.monitor.call(name, "session_ended", handler, fsm, session_id, self.context)
+                    if has_more is True or (len(self.tables.journal), len(self.effects)) != before:
+                        return True
+        finally:
+            self.undo(mark)
+        return False
+
+    def may_hold(self, fsms: Iterable[FSM], session_id: int) -> bool:
+        """Return whether ending the session would make one of ``fsms`` release something, or fail."""
+        found = self.attempt(self.would_release, fsms, session_id)
+        if isinstance(found, Raised):
+            found.release()
+            return True
+        self.tables.rollback()
+        return found
+
+    def why_suspended(self, fsm: str) -> PluginSuspended | None:
+        row = self.system.manifest.rows.get(fsm)
+        if row is None or not row.suspended:
+            return None
+        until = "a new version of it is active"
+        if self.level >= levels.NAMES_RESUME:
+            until += f", or the cause is removed and `tauraft resume-plugin {fsm}` is run"
+        return PluginSuspended(f"{fsm} is suspended until {until} ({row.suspended}); nothing changed", plugin=fsm)
+
+    def why_inactive(
+        self, payload: bytes, message: Message[Any] | None = None
+    ) -> InvalidCommand | PluginSuspended | None:
+        """Return the error for a message whose plugin is inactive or suspended, or None if the message can run.
+
+        The result depends only on the cluster's table of active plugins, not on what is installed in this process.
+        """
+        fsm, tag = names_of(payload) if message is None else (message.fsm, message.tag)
+        if fsm == SYSTEM:
+            return None
+        active = self.fsms.get(fsm)
+        if active is None:
+            return InvalidCommand(
+                f"{fsm}/{tag}: no such plugin is active on this cluster; nothing changed{self._hold_on(fsm)}"
+            )
+        if tag not in active.tags:
+            return InvalidCommand(
+                worded(
+                    "the active version {active_version} of {fsm} has no command or query named {tag}; nothing changed",
+                    fsm=fsm,
+                    tag=tag,
+                    active_version=active.version,
+                )
+                + self._hold_on(fsm)
+            )
+        row = self.system.manifest.rows.get(fsm)
+        return None if row is None or not row.suspended else self.why_suspended(fsm)
+
+    def _hold_on(self, fsm: str) -> str:
+        """Return the end of an error's text that names a hold on the plugin. There is none below level 5."""
+        held = self.system.why_held(fsm)
+        return held and f". {held}"
+
+    def decode_stored(self, payload: bytes) -> Message[Any] | None:
+        """Decode a message that was stored for later, such as a timer's command or a command that waits for a lock.
+
+        Return None if the message's plugin is inactive or suspended, or if its active version cannot decode the bytes.
+        """
+        if self.why_inactive(payload) is not None:
+            return None
+        try:
+            return self.registry.decode(payload)
+        except InvalidCommand as error:
+            if self.monitor.running and self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(error):
+                raise  # the running handler has used up the stack, so ``attempt`` must run it again
+            return None
+
+    # Commands.
+
+    def execute(
+        self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
+    ) -> Result:
+        """Run one command atomically: keep its changes if it succeeds, and roll them back if its handler raises.
+
+        A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
+        because no caller could retry it. If ``run`` is passed, it is called instead of ``run_command``.
+
+        A command that needs the paused plugin is rolled back too, and its result is ``POSTPONED``.
+        """
+        first, commands = self.revision + 1, self.user_commands
+        effects, order, lines = len(self.effects), self.timers.order, len(self.log_lines)
+        self._is_postponed = False
+        try:
+            result = self.attempt(run or self.run_command, message, session_id, sequence)
+        except MemoryError as error:
+            blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
+            raise
+        is_postponed, self._is_postponed = self._is_postponed, None
+        if self.trace.called:
+            self.trace.end_command(not isinstance(result, Raised))
+        if is_postponed:
+            if isinstance(result, Raised):
+                result.release()
+            else:
+                self.undo((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines))
+            self.revision = self.context.revision = first
+            return POSTPONED
+        if self.tables.size_bound > self.quota_bytes and session_id is not None and not isinstance(result, Raised):
+            result = (
+                self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines)) or result
+            )
+        if isinstance(result, Raised):
+            # A failed command always uses exactly one revision, so that later revisions do not depend on how far it
+            # got.
+            self.revision, self.user_commands = first, commands + (not message.declares)
+            answer = _failure(message, result.error, self.level)
+            if session_id is not None and not issubclass(type(result.error), (Refused, TooLarge, PluginSuspended)):
+                self.explanations.note(session_id, sequence, answer, result.error)
+            result.release()
+            return AnswerKind.ERROR, answer, False
+        self.finish_scope(first, session_id)
+        return result
+
+    def set_quota(self, size_bytes: int, is_automatic: bool) -> None:
+        """Store the quota.
+
+        Locks may use some extra space, the *reserve*, on top of the quota. If the state is already larger than the new
+        quota, the reserve is added to the state's current size instead.
+        """
+        row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
+        self.in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
+        self.quota_bytes = size_bytes or NO_QUOTA
+
+    def rebase_quota(self) -> None:
+        """Let locks use the quota's reserve even if an upgrade has grown the state beyond it."""
+        if (quota := self.system.quota) is not None:
+            self.set_quota(quota.size_bytes, quota.is_automatic)
+
+    def _check_quota(self, mark: _Mark) -> Raised | None:
+        """Check the current command against the quota, and return None if it fits, if need be by evicting history.
+
+        Otherwise roll back to ``mark``, the savepoint from before the command, and return the ``QuotaExceeded`` error.
+        """
+        row, has_answered = self.system.quotas[0], len(self.effects) > mark[1]
+        lacking = quota.shortfall(
+            row, self.tables, self.level, uses_reserve=self._uses_reserve, has_answered=has_answered
+        )
+        if lacking is None or self._make_room(lacking.size_bytes):
+            return None
+        self.undo(mark)
+        self.quota_refusals += 1
+        return Raised(lacking.error)
+
+    def _make_room(self, size_bytes: int) -> bool:
+        """Evict ``size_bytes`` of history and return True, or evict nothing if there is too little (SAFETY 54)."""
+        written, chosen = eviction.written_rows(self.tables), []
+        for name in eviction.largest_first(self.tables, self.fsms.values()):
+            chosen.append(self.evictable(name, eviction.Wanted(size_bytes, written=written)))
+            size_bytes -= chosen[-1].size_bytes
+            if size_bytes <= 0:
+                for one in chosen:
+                    self.evict(one)
+                return True
+        return False
+
+    def evictable(self, name: str, wanted: eviction.Wanted) -> eviction.Eviction:
+        """Choose records of a plugin's history, without changing anything. A plugin whose code fails offers none."""
+        fsm = self.fsms.get(name)
+        if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self.why_suspended(name):
+            return eviction.Eviction()
+        if name == self.paused:
+            return eviction.Eviction()  # a migration reads its rows by position
+        context = AnswerContext(self, name, self.now_ns, self.wall_ns)
+        writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
+        found = self.attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
+        self.tables.writer = writer
+        if isinstance(found, Raised):
+            error = found.release()
+            if issubclass(type(error), (Refused, TooLarge)):
+                self.on_plugin_error(error)  # ``attempt`` leaves these to a command's caller, but here there is none
+            return eviction.Eviction()
+        self.tables.rollback()
+        return found
+
+    def evict(self, chosen: eviction.Eviction) -> None:
+        with standard_decimals() if "decimal" in sys.modules else nullcontext():  # for the functions of indexes
+            eviction.delete(self.tables, chosen)
+        self.evicted_records += chosen.records
+
+    def reset_parts(self) -> None:
+        """Count nested commands from zero, for plugin code that runs outside a command."""
+        self._parts = self._depth = self._part_bytes = 0
+
+    def run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
+        self._parts = self._depth = self._part_bytes = 0
+        self._uses_reserve = True
+        if type(message) is Transaction:
+            parts = tuple(self.run_part(part, session_id, sequence) for part in message.commands)
+            return AnswerKind.VALUE, check_answer(_BYTES_TUPLE.encode(parts)), False
+        effects = len(self.effects)
+        value, may_withdraw = self._call(message, session_id, sequence)
+        if isinstance(value, Ticket):
+            own = self._own_answer(value, session_id, sequence, effects)
+            return (None, b"", True) if own is None else (*own, may_withdraw)
+        return AnswerKind.VALUE, encode_answer(message, value), may_withdraw
+
+    def attempt(self, run: Callable[..., R], *arguments: Any) -> R | Raised:
+        """Run a plugin's code in a new transaction on the tables, and return its result.
+
+        On success the transaction stays open, and the caller must commit it or roll it back. If the code raises, the
+        transaction is rolled back and the exception is returned as ``Raised``. A ``MemoryError`` is not caught. It
+        stops this replica, because other replicas may have enough memory and get a different result.
+
+        SAFETY 53 says how the code is shielded from the thread's ``decimal`` settings and from its caller's depth.
+        """
+        mark = self.begin()
+        try:
+            # Until ``decimal`` is imported, nobody can have changed its settings.
+            if "decimal" in sys.modules and self.level >= levels.IGNORES_THREAD_STATE:
+                with standard_decimals():
+                    return run(*arguments)
+            return run(*arguments)
+        except MemoryError:
+            raise
+        except BaseException as error:
+            self.undo(mark)
+            raised = Raised(error)
+        has_overflowed = isinstance(raised.error, RecursionError) or (
+            self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(raised.error)
+        )
+        if has_overflowed and not self._has_whole_stack:
+            raised.release()
+            self._has_whole_stack = True
+            try:
+                return run_with_whole_stack(lambda: self.attempt(run, *arguments))
+            finally:
+                self._has_whole_stack = False
+        if not issubclass(type(raised.error), (Refused, TooLarge)) and not self._is_postponed:
+            self.on_plugin_error(raised.error)
+        return raised
+
+    def begin(self) -> _Mark:
+        scopes = len(self.tables.marks)
+        self.tables.begin()
+        return scopes, len(self.effects), self.revision, self.timers.order, self.user_commands, len(self.log_lines)
+
+    def undo(self, mark: _Mark) -> None:
+        """Roll back everything that was done since ``begin`` returned ``mark``."""
+        scopes, effects, self.revision, self.timers.order, self.user_commands, lines = mark
+        # Inner scopes are still open if a RecursionError interrupted their rollback.
+        while len(self.tables.marks) > scopes:
+            self.tables.rollback()
+        del self.effects[effects:]
+        del self.log_lines[lines:]
+
+    def _own_answer(
+        self, ticket: Ticket[Any], session_id: int | None, sequence: int, started_with: int
+    ) -> tuple[AnswerKind, bytes] | None:
+        """Return the answer that the current command's handler has already given to its own caller, or None.
+
+        A handler returns a ``Ticket`` to make its caller wait for a later answer. If the handler answered that ticket
+        before returning it, the caller need not wait.
+        """
+        if (ticket.session, ticket.sequence) != (session_id, sequence):
+            raise TypeError(
+                "a handler returned another caller's ticket; return the Ticket from this call's own context.wait()"
+            )
+        for place in range(started_with, len(self.effects)):
+            answered, _, kind, data = self.effects[place]
+            if answered.session == session_id and answered.sequence == sequence:
+                del self.effects[place]
+                return kind, data
+        return None
+
+    def run_part(self, payload: bytes, session_id: int | None, sequence: int) -> bytes:
+        """Run one command or query of a transaction in its own scope, so that a refused part has no effect.
+
+        See docs/internals/commands.md.
+        """
+        if self._depth >= MAX_PART_DEPTH or self._parts >= MAX_PARTS:
+            raise InvalidCommand(
+                worded(
+                    "a command may contain at most {max_parts} other commands, nested at most {max_part_depth} "
+                    "deep; nothing changed",
+                    max_parts=MAX_PARTS,
+                    max_part_depth=MAX_PART_DEPTH,
+                )
+            )
+        message = self.decode_part(payload)
+        if isinstance(message, Query):
+            self.trace.note_run(message.fsm)
+            return self._counted(encode_answer(message, self.answer(message)))
+        if self.withdraw_handler(message) is not None:
+            # Refuse the command even if it could be granted at once. Inside a transaction, a grant cannot be withdrawn,
+            # so nothing would release it if the caller never got the answer.
+            raise InvalidCommand(
+                worded(
+                    "{message_tag} cannot be part of a transaction, because it may have to wait; nothing changed",
+                    message_tag=message.tag,
+                )
+            )
+        self._parts += 1
+        self._depth += 1
+        mark = self.begin()
+        try:
+            value, _ = self._call(message, session_id, sequence)
+            if isinstance(value, Ticket):
+                raise InvalidCommand(
+                    worded(
+                        "{message_tag} would have to wait, which is not possible in a transaction; nothing changed",
+                        message_tag=message.tag,
+                    )
+                )
+            answer = self._counted(encode_answer(message, value))
+        except BaseException as failure:
+            self.undo(mark)
+            if isinstance(failure, MemoryError):
+                blame(failure, (message.fsm, message.tag))
+            raise
+        finally:
+            self._depth -= 1
+        self.tables.commit()
+        return answer
+
+    def decode_part(self, payload: bytes) -> Message[Any]:
+        """Return a message that is nested in a command, or raise the error that keeps it from running."""
+        # Use the cached message only once, because a handler may modify its lists.
+        message = self.read_parts.pop(payload, None)
+        inactive = self.why_inactive(payload, message)
+        if inactive is not None:
+            raise inactive
+        if message is not None:
+            return message
+        if type(self.fsms.get(names_of(payload)[0])) is Dormant:  # decoding imports the plugin
+            return self.monitor.untimed(self.registry.decode, payload)
+        return self.registry.decode(payload)
+
+    def _counted(self, answer: bytes) -> bytes:
+        """Count the size of ``answer``, the result of one step of a transaction, and return ``answer``.
+
+        Raises ``TooLarge`` if the results of all steps together exceed ``MAX_ANSWER_BYTES``. The total is limited
+        because these results are in memory together, and are usually sent to the client as one answer.
+        """
+        self._part_bytes += len(answer)
+        if self._part_bytes > MAX_ANSWER_BYTES:
+            raise TooLarge(
+                worded(
+                    "the answers of this transaction together exceed {max_answer_bytes} bytes, so nothing "
+                    "changed; request less data at once",
+                    max_answer_bytes=MAX_ANSWER_BYTES,
+                )
+            )
+        return answer
+
+    def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
+        """Call the command's handler. Return its result and whether the command can be withdrawn."""
+        self.revision += 1
+        if type(message) is Barrier:
+            return self.revision, False
+        if self.paused and (message.fsm == self.paused or message.fsm in self.system.overdue.rows):
+            raise self._postpone()
+        found = self.handlers.get(type(message))
+        if found is None:
+            fsm = self.wake(message.fsm)
+            handler = None if fsm is None else fsm.command_handler(type(message))
+            if fsm is None or handler is None:
+                raise InvalidCommand(
+                    worded(
+                        "no active plugin on this cluster handles the command {message_fsm}/{message_tag}",
+                        message_fsm=message.fsm,
+                        message_tag=message.tag,
+                    )
+                )
+            may_withdraw = fsm.withdraw_handler(type(message)) is not None
+            uses_reserve = type(message) in reserve_commands(type(fsm))
+            handler = watching_mutations(fsm, handler)
+            found = self.handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve, is_bundled(message.fsm))
+        fsm, handler, may_withdraw, uses_reserve, is_ours = found
+        if not is_ours:
+            self.trace.called.append(message.fsm)
+        self._uses_reserve &= uses_reserve
+        self.context.enter(message.fsm, session_id, sequence, self.revision, message)
+        self.user_commands += not message.declares
+        self.tables.writer = message.fsm
+        return self.monitor.call(message.fsm, message.tag, handler, fsm, message, self.context), may_withdraw
+
+    def withdraw_handler(self, message: Message[Any]) -> Callable[..., None] | None:
+        fsm = self.wake(message.fsm)
+        return None if fsm is None else fsm.withdraw_handler(type(message))
+
+    def answer_ticket(self, ticket: Ticket[Any], value: Any) -> None:
+        """Queue a handler's answer to a waiting command. Raises ``TypeError`` if ``value`` has the wrong type for that
+        command.
+        """
+        context = self.context
+        if (ticket.session, ticket.sequence) == (context.session, context.sequence):
+            message = context.message
+        else:
+            session = self.sessions.get(ticket.session)
+            opened = None if session is None else session.tickets.get(ticket.sequence)
+            message = None if opened is None else self.decode_stored(opened.payload)
+        if message is None:
+            return  # the command was withdrawn or its session ended; the plugin has already been notified
+        if isinstance(value, Refused):
+            refusal = stored_errors.encode(value, self.level)
+            self.effects.append((ticket, message, AnswerKind.ERROR, refusal))
+        else:
+            self.effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
+
+    def finish_scope(self, first: int = 0, session: int | None = None) -> None:
+        """Commit the current transaction, and record its changes for the change log.
+
+        The changes are recorded under the revisions from ``first`` to the current one, because a command may use
+        several revisions. If ``first`` is 0, they are recorded under the current revision alone.
+        """
+        changes = self.tables.commit()
+        if changes:
+            revision = self.revision
+            self.changes.append(
+                RevisionChanges(revision, self.now_ns, self.wall_ns, changes, session, first or revision)
+            )
+
+    def in_own_scope(self, act: Callable[[], object]) -> None:
+        self.tables.begin()
+        self.tables.writer = SYSTEM
+        act()
+        self.finish_scope()
+
+    def add_tables(self, fsm: FSM) -> None:
+        for table in all_tables(fsm):
+            self.tables.add(table)
+
+
+@dataclass(slots=True)
+class Raised:
+    """Wraps an exception that a plugin's code raised. The receiver must call ``release`` to avoid a reference cycle."""
+
+    error: BaseException
+
+    def release(self) -> BaseException:
+        """Return the exception, and drop this object's reference to it to break a reference cycle.
+
+        The exception's traceback refers to stack frames that hold this object. Until the next garbage collection, that
+        cycle would keep the log entry and the handler's local variables in memory, and those may be large. The
+        collector is triggered by the number of allocations and not by their size, so many large rows could pile up.
+        """
+        error = self.error
+        del self.error
+        return error
+
+
+def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
+    """Collect a plugin's metrics, and convert them to plain values that are safe to sort, send and print."""
+    if is_handler(type(fsm), "measurements"):
+        return []
+    found = []
+    for sample in islice(fsm.measurements(context), MAX_MEASUREMENTS + 1):
+        if not isinstance(sample, Sample):
+            raise TypeError(f"measurements() of {fsm.fsm_name} must return Sample objects, got {sample!r:.50}")
+        labels = tuple((name, str(value).encode(errors="replace").decode()) for name, value in sample.labels)
+        found.append(Sample(sample.name, sample.kind, float(sample.value), labels))
+    return found
+
+
+def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
+    """Encode the answer to a command whose handler raised.
+
+    The answer must be equal on every replica, but the text of an arbitrary exception may not be. The text is therefore
+    included only if the handler deliberately refused the command.
+    """
+    if issubclass(type(error), (Refused, TooLarge, PluginSuspended)):
+        try:
+            return stored_errors.encode(cast(errors.TauraftError, error), level)
+        except MemoryError:
+            raise
+        except BaseException as worse:  # encoding the exception runs plugin code
+            error = worse
+    return errors.encode(
+        errors.CommandFailed(
+            f"{message.fsm}/{message.tag} failed with {type(error).__name__}: a bug in the plugin's handler; nothing changed"
+        )
+    )
+
+
+def _vouches(issuer: IssuesTokens, token: int) -> bool:
+    return bool(issuer.is_held(token))  # bool() may also run plugin code
+
+
+def _unless_due(stamp_ns: int, clock_ns: int, deadline_ns: int | None) -> int:
+    if deadline_ns is not None and clock_ns >= deadline_ns:
+        clock_ns = deadline_ns - 1
+    return clock_ns if clock_ns > stamp_ns else stamp_ns
+
+
+_BYTES_TUPLE = compile_codec(tuple[bytes, ...])

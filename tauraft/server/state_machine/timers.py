@@ -1,0 +1,179 @@
+"""All plugins' timers, in two replicated queues: one for the monotonic clock (`now`) and one for the wall clock.
+
+Due timers fire in the order of their deadlines, and timers with equal deadlines in the order in which they were
+scheduled. A timer's row is deleted in a separate transaction before its command runs. If the command raises and is
+rolled back, the timer therefore does not fire again (SAFETY 21).
+
+A log entry first fires all timers that are due at its timestamp, and then runs its commands. Thousands of due timers
+would delay those commands, and keepalives too. The leader therefore spreads such a backlog over several entries, by
+giving each entry a timestamp at which only some of the timers are due (see ``hold_back``). An entry normally fires up
+to ``AT_ONCE`` timers. If commits are slow, the leader raises that limit to keep up.
+
+Timers with the same deadline cannot be spread in this way. At most ``AT_ONCE`` timers may therefore share a deadline,
+and further timers are moved a few nanoseconds later. This limit applies from cluster level 2 on
+(docs/internals/releases.md).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from itertools import islice
+
+from tauraft.fsm import Table
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.tables import System, TimerPlace, TimerRow
+from tauraft.util.names import SYSTEM
+
+MAX_FIRED_PER_ENTRY = 500
+AT_ONCE = 50  # firing this many timers takes a few milliseconds
+TIMER_TABLES = frozenset(f"{SYSTEM}/{table}" for table in ("timers", "wall_timers", "timer_places"))
+END = (1 << 63) - 1
+
+
+class Timers:
+    """Reads and writes the timers in the ``System`` tables. Changes are part of the current command's transaction."""
+
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self.order = 0  # the number of the last scheduled timer; replicated, and stored in the snapshot's header
+        self.before_change: Callable[[str, str], object] = lambda fsm, key: None  # set by ``plugin_timers``
+        self._deadlines: tuple[int | None, int | None] = (None, None)  # cached until a timer is added or removed
+        self._shapes = (-1, -1)
+
+    def schedule(self, fsm: str, key: str, at_ns: int, payload: bytes, is_wall: bool) -> None:
+        """Schedule a timer; it replaces one of the same name."""
+        self.cancel(fsm, key)
+        self.order += 1
+        table = self._system.wall_timers if is_wall else self._system.timers
+        at_ns = self._spread(table, at_ns)
+        table[at_ns, self.order] = TimerRow(fsm, key, payload)
+        self._system.timer_places[fsm, key] = TimerPlace(is_wall, at_ns, self.order)
+
+    def cancel(self, fsm: str, key: str) -> bool:
+        self.before_change(fsm, key)
+        place = self._system.timer_places.pop((fsm, key), None)
+        if place is None:
+            return False
+        table = self._system.wall_timers if place.is_wall else self._system.timers
+        del table[place.deadline_ns, place.order]
+        return True
+
+    def is_any_due(self, now_ns: int, wall_ns: int) -> bool:
+        """Return whether any timer is due. This is called for every entry, so it uses the cached deadlines."""
+        next_ns, next_wall_ns = self.next_deadlines_ns()
+        return (next_ns is not None and next_ns <= now_ns) or (next_wall_ns is not None and next_wall_ns <= wall_ns)
+
+    def next_deadlines_ns(self) -> tuple[int | None, int | None]:
+        """Return the next deadline in cluster time and the next on the wall clock, with None where there is no timer.
+
+        This is called several times per request, so the result is cached until a timer is added or removed.
+        """
+        system = self._system
+        shapes = system.timers.shape, system.wall_timers.shape
+        if shapes != self._shapes:
+            self._deadlines, self._shapes = (self.next_deadline_ns(), self.next_wall_deadline_ns()), shapes
+        return self._deadlines
+
+    def take_due(self, now_ns: int, wall_ns: int) -> tuple[int, TimerRow] | None:
+        """Remove the earliest due timer and return (deadline, timer), or return None if no timer is due."""
+        for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
+            first = table.first()
+            if first is not None and first[0][0] <= clock:
+                (deadline, order), row = first
+                self.before_change(row.fsm, row.key)
+                del table[deadline, order]
+                del self._system.timer_places[row.fsm, row.key]
+                return deadline, row
+        return None
+
+    def wall_was_set_back(self, wall_ns: int) -> None:
+        """Make all wall-clock timers due now, after that clock was set back, so that their plugins reschedule them."""
+        table = self._system.wall_timers
+        for (deadline_ns, order), row in list(table.range((wall_ns, END))):
+            self.before_change(row.fsm, row.key)
+            del table[deadline_ns, order]
+            at_ns = self._spread(table, wall_ns)
+            table[at_ns, order] = row
+            self._system.timer_places[row.fsm, row.key] = TimerPlace(True, at_ns, order)
+
+    def _spread(self, table: Table[tuple[int, int], TimerRow], at_ns: int) -> int:
+        if len(table) < AT_ONCE or at_ns == END or self._system.level < levels.SPREADS_TIMERS:
+            return at_ns
+        return _first_with_room(table, at_ns)
+
+    def next_deadline_ns(self) -> int | None:
+        first = self._system.timers.first()
+        return None if first is None else first[0][0]
+
+    def next_wall_deadline_ns(self) -> int | None:
+        first = self._system.wall_timers.first()
+        return None if first is None else first[0][0]
+
+    def hold_back(self, now_ns: int, wall_ns: int, at_once: int = AT_ONCE) -> tuple[int, int]:
+        """Choose the (now, wall) timestamps of the next log entry, so that the entry does not fire too many timers.
+
+        If more than ``at_once`` timers are due at ``now_ns``, an earlier time is returned, at which at most ``at_once``
+        are due. That time is never before the earliest deadline, so at least one timer fires. The same is done for
+        ``wall_ns`` and the wall-clock timers.
+        """
+        system = self._system
+        return _held_back(system.timers, now_ns, at_once), _held_back(system.wall_timers, wall_ns, at_once)
+
+    def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
+        """Return the name of the plugin whose timers seem to keep scheduling new ones, or None.
+
+        The caller passes as ``order`` the value that ``self.order`` had when due timers began to pile up. While timers
+        from before that moment are still due, the backlog may yet drain, and the result is None. Once only newer timers
+        are due, the result is the plugin with the most due timers.
+        """
+        for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
+            first = table.first()
+            if first is not None and first[0][0] <= clock:
+                if first[0][1] <= order:
+                    return None
+                due = islice(table.range(None, (clock + 1, 0)), MAX_FIRED_PER_ENTRY)
+                owners = Counter(row.fsm for _, row in due if row.fsm != SYSTEM)
+                return max(owners, key=lambda fsm: (owners[fsm], fsm)) if owners else None
+        return None
+
+    def has_backlog(self, now_ns: int, wall_ns: int) -> bool:
+        """Return whether more timers are due than one entry may fire. New commands then wait until they have fired."""
+        for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
+            if len(table) > MAX_FIRED_PER_ENTRY:
+                due = table.range(None, (clock + 1, 0))
+                if sum(1 for _, _ in zip(range(MAX_FIRED_PER_ENTRY + 1), due, strict=False)) > MAX_FIRED_PER_ENTRY:
+                    return True
+        return False
+
+
+def wait_timer_key(session: int, sequence: int) -> str:
+    return f"patience/{session}/{sequence}"
+
+
+def _held_back(table: Table[tuple[int, int], TimerRow], clock_ns: int, at_once: int) -> int:
+    if len(table.rows) <= at_once:
+        return clock_ns
+    deadlines = table.rows.keys()
+    after, _ = deadlines[at_once]
+    return clock_ns if after > clock_ns else max(after - 1, deadlines[0][0])
+
+
+def _first_with_room(table: Table[tuple[int, int], TimerRow], at_ns: int) -> int:
+    """Return the earliest deadline, at or after ``at_ns``, that fewer than ``AT_ONCE`` timers share."""
+    count_before = table.rows.bisect_left
+    earlier: int = count_before((at_ns, 0))
+
+    def is_full_until(end_ns: int) -> bool:
+        return bool(count_before((end_ns + 1, 0)) - earlier >= AT_ONCE * (end_ns + 1 - at_ns))
+
+    if not is_full_until(at_ns):
+        return at_ns
+    step = 1
+    while is_full_until(at_ns + step):
+        step *= 2
+    low, high = at_ns + step // 2, at_ns + step  # no deadline up to ``low`` has capacity left
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (middle, high) if is_full_until(middle) else (low, middle)
+    return high

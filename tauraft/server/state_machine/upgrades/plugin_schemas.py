@@ -1,0 +1,97 @@
+"""Stores each active plugin's schema in the cluster, to detect incompatible code. Requires cluster level 3.
+
+A plugin's author may add defaults, enum members and command fields without raising the plugin's ``version``. Two
+members can therefore run the same ``version`` from different releases of the plugin's Python package. Members compare a
+digest (a hash) of each plugin's declarations, but that digest leaves those details out.
+
+The stored schema covers what the digest leaves out. It collects everything that any of those releases has declared. If
+the release installed in a process contradicts the stored schema, that process stops before it applies or serves
+anything.
+
+The leader writes a plugin's first schema to the log (``Describe``) before it accepts commands. A cluster that an older
+tauraft version created has no stored schemas until it reaches level 3. It then stores the schemas of the plugins as
+they are installed on its leader.
+
+A stored schema is a msgpack map from "table NAME", "key of table NAME", "index NAME" and "command TAG" to the
+descriptions that ``fsm.declarations.compatibility`` defines. From level 5 on, it also has "query TAG HASH" for each
+form that a query has had. Those never contradict each other, and only serve ``beyond_schema``.
+"""
+
+from __future__ import annotations
+
+from enum import Flag
+from functools import lru_cache
+from hashlib import sha256
+from typing import Any, Final
+
+from tauraft.fsm import FSM, Command, Message
+from tauraft.fsm.codecs.codec import message_schema
+from tauraft.fsm.declarations.attributes import declared_indexes
+from tauraft.fsm.declarations.compatibility import Incompatible, describe, describe_message, merge, why_unreadable
+from tauraft.fsm.packing import pack_bytes, unpack_bytes
+from tauraft.fsm.schema import Enumeration, walk
+from tauraft.protocol.system import Describe
+from tauraft.server.state_machine.tables import StoredSchema
+
+MAX_SCHEMA_BYTES: Final = 4 << 20  # a schema must fit into one command and into one row
+
+
+def schema_bytes(fsm: type[FSM]) -> bytes:
+    """Return the encoded schema of the tables and commands that the state machine class ``fsm`` declares.
+
+    Queries and their results are left out, because no stored row depends on them.
+    """
+    parts = {}
+    for table, (key, row) in fsm.table_schemas.items():
+        parts[f"key of table {table}"], parts[f"table {table}"] = describe(key), describe(row)
+    for name, index in declared_indexes(fsm).items():
+        parts[f"index {name}"] = describe(index.value_schema)
+    for kind in fsm.messages():
+        if issubclass(kind, Command):
+            parts[f"command {kind.tag}"] = describe_message(message_schema(kind))
+    return pack_bytes(dict(sorted(parts.items())))
+
+
+def query_schema_bytes(fsm: type[FSM]) -> bytes:
+    """Return the encoded schema of a state machine's queries, which transactions carry into the log."""
+    nodes = {
+        kind.tag: describe_message(message_schema(kind)) for kind in fsm.messages() if not issubclass(kind, Command)
+    }
+    return pack_bytes({f"query {tag} {sha256(pack_bytes(node)).hexdigest()[:16]}": node for tag, node in nodes.items()})
+
+
+def beyond_schema(stored: StoredSchema | None, kind: type[Message[Any]], payload: bytes) -> str:
+    """Name what an encoded message uses that ``stored`` lacks. The result is also empty if ``stored`` lacks its class."""
+    schema, forms = message_schema(kind), _forms_of(stored.schema, kind.tag) if stored else []
+    if not forms or describe_message(schema) in forms:
+        return ""
+    enums = [node for _, node in walk(schema, "") if isinstance(node, Enumeration)]
+    flags = frozenset(name for one in enums if issubclass(one.cls, Flag) for name in one.members)
+    found = [why_unreadable(node, unpack_bytes(payload)[2], kind.tag, flags) for node in forms]
+    return found[0] if all(found) else ""
+
+
+@lru_cache(maxsize=256)
+def _forms_of(schema: bytes, tag: str) -> list[Any]:
+    parts: dict[str, Any] = unpack_bytes(schema)
+    return [node for part, node in parts.items() if part == f"command {tag}" or part.startswith(f"query {tag} ")]
+
+
+@lru_cache(maxsize=256)
+def merged(stored: bytes, new: bytes) -> bytes:
+    """Merge two schemas of a plugin. Raises ``Incompatible`` if they contradict each other."""
+    if stored == new:
+        return stored
+    before: dict[str, Any] = unpack_bytes(stored)
+    after: dict[str, Any] = unpack_bytes(new)
+    both = {part: merge(before[part], after[part], part) for part in before if part in after}
+    return pack_bytes(dict(sorted((before | after | both).items())))
+
+
+def after_describing(row: StoredSchema | None, command: Describe) -> StoredSchema | None:
+    """Return the stored schema ``row`` updated by ``command``, or unchanged if the two are incompatible."""
+    try:
+        schema = command.schema if row is None or row.version != command.version else merged(row.schema, command.schema)
+    except Incompatible:
+        return row
+    return StoredSchema(command.version, schema) if len(schema) <= MAX_SCHEMA_BYTES else row

@@ -1,8 +1,0 @@
-"""Runs ``python -m tauraft.twin``, which checks or regenerates the twins of tauraft's own modules."""
-
-import sys
-
-from tauraft.twin import main
-
-if __name__ == "__main__":
-    sys.exit(main())

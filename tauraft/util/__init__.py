@@ -1,0 +1,1 @@
+"""Helpers that know nothing about Raft: parsing, logging, and the differences between operating systems."""

@@ -1,0 +1,84 @@
+"""Tests when the cluster level is raised. Covers: SAFETY 27."""
+
+from __future__ import annotations
+
+from tauraft.core import Member, MembershipChange, Step, StepKind
+from tauraft.server.administration import report
+from tauraft.server.state_machine import levels
+from tests.server.replica.cluster import Cluster, Node
+
+
+def restart(node: Node) -> None:
+    node.replica.close()
+    node.start()
+
+
+def levels_of(cluster: Cluster) -> set[int]:
+    return {node.replica.machine.level for node in cluster.nodes.values()}
+
+
+def test_a_new_cluster_is_at_the_newest_level_that_its_founders_know() -> None:
+    cluster = Cluster("abc").start()
+    cluster.elect("a")
+    cluster.tick(20)
+    assert levels_of(cluster) == {levels.NEWEST}
+    assert report.held_back(cluster["a"]) == ""
+
+
+def test_max_level_on_one_member_caps_the_cluster_level_until_it_is_unset() -> None:
+    cluster = Cluster("abc")
+    cluster.nodes["c"].max_level = 1
+    cluster.start().elect("a")
+    cluster.tick(100)
+    assert levels_of(cluster) == {1}
+    assert f"stays at level 1, and not {levels.NEWEST}, because of c:" in report.held_back(cluster["a"])
+    assert report.held_back(cluster["a"]) in report.warnings(cluster["b"])
+    cluster.nodes["c"].max_level = None
+    cluster.nodes["c"].replica.close()
+    cluster.nodes["c"].start()
+    cluster.tick(40)
+    assert levels_of(cluster) == {levels.NEWEST}
+
+
+def test_max_level_does_not_lower_a_level_that_was_already_raised() -> None:
+    cluster = Cluster("abc").start()
+    cluster.elect("a")
+    cluster.tick(20)
+    cluster.nodes["a"].max_level = 1
+    cluster.nodes["a"].replica.close()
+    cluster.nodes["a"].start()
+    cluster.tick(40)
+    assert levels_of(cluster) == {levels.NEWEST}
+    assert all(cluster["b"].upkeep.runs_all(node.me) for node in cluster.nodes.values()), "it may lead"
+
+
+def test_a_leader_does_not_raise_the_level_that_its_previous_process_announced() -> None:
+    cluster = Cluster("a")
+    node = cluster.nodes["a"]
+    node.max_level = 1
+    cluster.start().tick(40)
+    node.max_level = None
+    restart(node)
+    node.replica.upkeep._due_level = list  # this process stops between announcing the level and raising it
+    cluster.tick(40)
+    assert levels.newest_of(node.replica.machine.system.replicas["a"].supported) == levels.NEWEST
+    node.max_level = 1
+    restart(node)
+    cluster.tick(40)
+    assert node.replica.is_leader and levels_of(cluster) == {1}
+
+
+def test_the_level_that_an_earlier_incarnation_announced_does_not_count() -> None:
+    cluster = Cluster("abc")
+    cluster.nodes["b"].max_level = 1
+    leader = cluster.start().elect("a")
+    cluster.tick(40)
+    cluster.nodes.pop("c").replica.close()
+    steps = Step(StepKind.REMOVE, Member("c", 1)), Step(StepKind.ADD_LEARNER, Member("c", 2))
+    leader.propose_change(MembershipChange(steps))
+    cluster.tick(10)
+    cluster.nodes["b"].max_level = None
+    restart(cluster.nodes["b"])
+    cluster.tick(40)
+    assert levels.newest_of(leader.machine.system.replicas["b"].supported) == levels.NEWEST
+    assert levels_of(cluster) == {1}

@@ -1,0 +1,99 @@
+"""Tests that a command costs what it touches: the same beside a few bystanders as beside ten times as many.
+
+The cost is counted in visited rows and executed lines, so it does not depend on timing. A loop inside a built-in function
+counts only if it iterates over a table through the table's own methods.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import pytest
+
+from tauraft.fsm import Message
+from tauraft.protocol import delegation, system
+from tests.server.state_machine.costs.bystanders import World
+from tests.server.state_machine.costs.meter import BUNDLED, Cost
+from tests.server.state_machine.costs.stories import STORIES
+
+pytestmark = pytest.mark.untimed
+
+FEW: Final = 4
+MANY: Final = 10 * FEW
+# Periodic work, such as reporting progress, falls on different steps. One line for every other bystander exceeds this.
+SLACK_LINES: Final = (MANY - FEW) // 2 - 1
+
+UNMEASURED: Final[dict[type[Message], str]] = {
+    system.SetWall: "It concerns every timer of the wall clock.",
+    **dict.fromkeys(
+        (system.Activate, system.Describe, system.TryVersion, system.VersionTried, system.Retire),
+        "It is part of replacing a plugin, which checks every session and timer for work in flight.",
+    ),
+    **dict.fromkeys(
+        (system.BeginMigration, system.ContinueMigration, system.AbandonUpgrade), "It does a part of what Activate did."
+    ),
+    system.Dissolve: "It ends the cluster.",
+    system.RunDeferred: "It runs one of the measured commands later.",
+    **dict.fromkeys((system.Deferred, delegation.Attempt), "It is only stored in a ticket."),
+    **dict.fromkeys(
+        (delegation.AskFor, delegation.AuthorizeFor, delegation.CheckToken), "A service answers it, not the machine."
+    ),
+}
+
+
+class Played(NamedTuple):
+    world: World
+    costs: dict[str, list[Cost]]  # by story
+
+
+def play(bystanders: int, *, is_measured: bool = True) -> Played:
+    world, costs = World(bystanders), dict[str, list[Cost]]()
+    for story in STORIES:
+        world.costs = costs.setdefault(story.__name__, []) if is_measured else None
+        story(world)
+    return Played(world, costs)
+
+
+@pytest.fixture(scope="module")
+def few() -> Played:
+    play(FEW, is_measured=False)  # the first use of each type builds its codec
+    return play(FEW)
+
+
+@pytest.fixture(scope="module")
+def many(few: Played) -> Played:
+    return play(MANY)
+
+
+@pytest.mark.slow
+def test_the_cost_of_a_step_does_not_grow_with_unrelated_state(few: Played, many: Played) -> None:
+    """Covers: SAFETY 79."""
+    changed = [
+        f"{story}, step {number}, {small.what}: {small.rows} rows and {small.lines} lines become {large.rows} and "
+        f"{large.lines}"
+        for story, costs in few.costs.items()
+        for number, (small, large) in enumerate(zip(costs, many.costs[story], strict=True), 1)
+        # A cost that falls is reported too, because it could hide one that grows.
+        if small.rows != large.rows or abs(small.lines - large.lines) > SLACK_LINES
+    ]
+    assert not changed, "\n".join(changed)
+
+
+def test_every_command_query_and_timer_is_measured(few: Played) -> None:
+    kinds = [*system.MESSAGES, *delegation.MESSAGES, *(kind for fsm in BUNDLED for kind in fsm.messages())]
+    missing = {kind for kind in kinds if (kind.fsm, kind.tag) not in few.world.handled}
+    assert missing == UNMEASURED.keys(), "use each new message in stories.py"
+
+
+def test_every_withdrawal_is_measured(few: Played) -> None:
+    kinds = {(kind.fsm, kind.tag) for fsm in BUNDLED for kind in fsm.messages() if fsm.withdraw_handler(kind)}
+    assert kinds - few.world.withdrawn == set(), "withdraw each new command in stories.py"
+
+
+def test_the_bystanders_fill_every_table() -> None:
+    tables = [table for fsm in World(FEW).machine.active_fsms() for table in fsm.tables()]
+    unfilled = {table.name for table in tables if len(table) < FEW}
+    # The query ``WhereServed`` returns all rows of the first table, so none would be a bystander. The second has one row.
+    assert unfilled == {"tauraft.console/serving", "tauraft.locks/broken_indexed"}, (
+        "fill each new table in bystanders.py"
+    )
