@@ -1,6 +1,6 @@
 """A member and a client run on two py-libp2p hosts of the application. It needs the extra ``libp2p``.
 
-``expect=1`` suits only a cluster of one member. docs/libp2p.md has a program for three members.
+``expect=1`` suits only a cluster of one member. docs/integrations/libp2p.md has a program for three members.
 """
 
 import tempfile

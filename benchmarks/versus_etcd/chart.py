@@ -1,6 +1,6 @@
 """Draws the table that the benchmark ``small`` prints as a bar chart of ratios.
 
-Paste a new table into docs/speed.md, and then run ``python -m benchmarks.versus_etcd.chart``.
+Paste a new table into docs/reference/speed.md, and then run ``python -m benchmarks.versus_etcd.chart``.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from math import log
 from pathlib import Path
 from typing import Final
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "speed.md"
-PICTURE: Final = PAGE.parent / "pictures" / "versus-etcd.svg"
+PAGE: Final = Path(__file__).parents[2] / "docs" / "reference/speed.md"
+PICTURE: Final = PAGE.parents[1] / "pictures" / "versus-etcd.svg"
 WIDTH, AXIS_X, LONGEST_BAR, ROW_HEIGHT, TOP = 820, 620, 130, 26, 44
 LARGEST_FACTOR: Final = 5  # a longer bar is cut off, and ends in a point
 

@@ -11,10 +11,10 @@ from sphinx.application import Sphinx
 
 
 def _replace_source(app: Sphinx, page: str, source: list[str]) -> None:
-    if page == "changelog":
+    if page == "reference/changelog":
         file = app.srcdir.parent / "CHANGELOG.md"
         app.env.note_dependency(file)
-        source[0] = file.read_text(encoding="utf-8").replace("](docs/", "](")
+        source[0] = file.read_text(encoding="utf-8").replace("](docs/", "](../")
 
 
 def setup(app: Sphinx) -> dict[str, Any]:

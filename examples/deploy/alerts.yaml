@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. List this file under rule_files in the Prometheus configuration.
-# docs/monitoring.md describes each metric. The thresholds are starting points that you can adjust.
+# docs/operations/monitoring.md describes each metric. The thresholds are starting points that you can adjust.
 #
 # If the scrape targets have their own "namespace" label, as in Kubernetes, scrape them with honor_labels: true.
 
@@ -20,7 +20,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Several clusters serve {{ $labels.namespace }}, so a lock can have two holders"
-          description: "Run `tauraft status` on each node, and keep one cluster as docs/recovery.md describes."
+          description: "Run `tauraft status` on each node, and keep one cluster as docs/operations/recovery.md describes."
       - alert: TauraftBackupProblem
         expr: max by (namespace) (tauraft_backup_problems) > 0
         for: 5m

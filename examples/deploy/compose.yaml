@@ -26,7 +26,7 @@ x-node: &node
   environment:
     TAURAFT_ENCRYPTION_KEY: ${TAURAFT_ENCRYPTION_KEY:?see the first lines of this file}
   restart: unless-stopped
-  # A stop can take longer than Docker's default of 10 s. With a backup_url, allow 45 s (docs/deployment.md).
+  # A stop can take longer than Docker's default of 10 s. With a backup_url, allow 45 s (docs/operations/deployment.md).
   stop_grace_period: 30s
   healthcheck:
     test: [CMD, /opt/tauraft/bin/python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8080/readyz', timeout=5)"]

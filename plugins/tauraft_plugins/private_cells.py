@@ -1,6 +1,6 @@
 """Keeps parts of an open console page from visitors who have not signed in.
 
-docs/console.md lists what those visitors may see. Ids and reasons are private, because applications build them from
+docs/guides/console.md lists what those visitors may see. Ids and reasons are private, because applications build them from
 their data. Fencing tokens are left out too, because commands accept them.
 """
 

@@ -3,7 +3,7 @@
 A call is a ``Call`` message with a name and plain arguments. The client, the service, the relay and ``Administration``
 all take their rules from ``CALLS``. A replica refuses any name that is not declared here (SAFETY 43).
 
-To add a call, declare it here, add its handler to ``Administration``, and list it in docs/hooks.md.
+To add a call, declare it here, add its handler to ``Administration``, and list it in docs/reference/hooks.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests that docs/hooks.md agrees with the code on every hook, its arguments, and every metric."""
+"""Tests that docs/reference/hooks.md agrees with the code on every hook, its arguments, and every metric."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tauraft.http.metric_help import HELP
 from tauraft.testing import MemoryCluster
 
 DOCS = Path(__file__).parent.parent.parent / "docs"
-PAGE = (DOCS / "hooks.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "reference/hooks.md").read_text(encoding="utf-8")
 # The metrics that a healthy cluster of one member does not report.
 ELSEWHERE = {
     ("tauraft_http_request_seconds", "histogram"),  # tests/http/api/test_request_metrics.py checks this
@@ -56,7 +56,7 @@ def test_every_metric_is_documented_with_its_type() -> None:
         cluster.set_quota(1 << 20)
         cluster.schedules.put("nightly", "0 3 * * *")
         measured = set(re.findall(r"^# TYPE (\w+) (\w+)$", exposition(cluster.metrics()), flags=re.MULTILINE))
-    page = (DOCS / "monitoring.md").read_text(encoding="utf-8")
+    page = (DOCS / "operations/monitoring.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ((?:`tauraft_\w+`(?:, )?)+) \| (\w+) \|", page, flags=re.MULTILINE)
     documented = {(name, kind) for names, kind in rows for name in re.findall(r"\w+", names)}
     assert documented == measured | ELSEWHERE

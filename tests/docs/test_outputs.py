@@ -151,23 +151,23 @@ def data_of_the_first_release(processes: Processes, command: str) -> list[str]:
 
 # The page, a regular expression that selects commands on it, and the scenario that receives these commands.
 SCENARIOS: list[tuple[str, str, Callable[..., list[str]]]] = [
-    ("docs/cli.md", "lock list", three_held_locks),
-    ("docs/cli.md", "queue watch", a_watch_that_is_resumed),
-    ("docs/monitoring.md", "^curl .*/readyz", a_node_that_serves_http),
+    ("docs/reference/cli.md", "lock list", three_held_locks),
+    ("docs/reference/cli.md", "queue watch", a_watch_that_is_resumed),
+    ("docs/operations/monitoring.md", "^curl .*/readyz", a_node_that_serves_http),
     ("docs/primitives/queues.md", "queue watch", an_item_that_is_put_claimed_and_returned),
-    ("docs/recovery.md", "recover --dry-run$", a_stopped_node),
-    ("docs/recovery.md", "recover --dry-run --skip-entry", a_log_entry_that_crashes_the_node),
-    ("docs/recovery.md", "kv (put|get) recovery-check", a_running_node),
-    ("docs/older-versions.md", "migrate --dry-run", data_of_the_first_release),
+    ("docs/operations/recovery.md", "recover --dry-run$", a_stopped_node),
+    ("docs/operations/recovery.md", "recover --dry-run --skip-entry", a_log_entry_that_crashes_the_node),
+    ("docs/operations/recovery.md", "kv (put|get) recovery-check", a_running_node),
+    ("docs/reference/older-versions.md", "migrate --dry-run", data_of_the_first_release),
 ]
 
 # The `text` fences that have no mark, by page and beginning, and the test that compares each one.
 FATAL_ENTRY = "the process ran out of memory"
 UNMARKED_TEXT = [
-    ("docs/recovery.md", FATAL_ENTRY),  # test_a_crashed_node_reports_what_the_page_shows
-    ("docs/libp2p.md", "b'hello'"),  # tests/examples/test_libp2p_host.py
-    ("docs/running.md", "<data dir>/"),  # not an output: a diagram
-    ("docs/tutorial.md", "kill -9 <"),  # not an output: a command with a placeholder
+    ("docs/operations/recovery.md", FATAL_ENTRY),  # test_a_crashed_node_reports_what_the_page_shows
+    ("docs/integrations/libp2p.md", "b'hello'"),  # tests/examples/test_libp2p_host.py
+    ("docs/operations/running.md", "<data dir>/"),  # not an output: a diagram
+    ("docs/start/tutorial.md", "kill -9 <"),  # not an output: a command with a placeholder
 ]
 LANGUAGES_OF_SOURCE_CODE = {"python", "sql", "toml", "ini", "nginx", "haproxy", "yaml", "js"}
 
@@ -188,13 +188,13 @@ def test_commands_print_what_the_page_shows(
 
 @pytest.mark.slow
 def test_a_crashed_node_reports_what_the_page_shows(processes: Processes) -> None:
-    (shown,) = [one for one in snippets(DOCS / "recovery.md", "text") if one.text.startswith(FATAL_ENTRY)]
+    (shown,) = [one for one in snippets(DOCS / "operations/recovery.md", "text") if one.text.startswith(FATAL_ENTRY)]
     error = error_of_a_crashed_node(processes.directory / "node")
     assert matches(shown.text, error), f"{shown.where}\nshows:\n{shown.text}but the error is:\n{error}"
 
 
 def is_compared(shown: ShownOutput) -> bool:
-    if shown.page in ("docs/http.md", "docs/api-tokens.md"):  # tests/http/api/test_page.py
+    if shown.page in ("docs/http/json-api.md", "docs/http/api-tokens.md"):  # tests/http/api/test_page.py
         return bool(shown.command) and shown.fence.mark != "started"
     if (shown.page, shown.command) == ("README.md", "tauraft demo"):  # tests/cli/commands/test_demo.py
         return True

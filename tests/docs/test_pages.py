@@ -78,7 +78,7 @@ def test_the_releases_are_the_same_in_the_changelog_the_fixtures_and_the_package
     assert re.findall(r"^## (\S+)", changelog, flags=re.MULTILINE) == [newest, *(row[0] for row in releases)]
 
 
-@pytest.mark.parametrize("name", ["install.md", "updating.md"])
+@pytest.mark.parametrize("name", ["start/install.md", "operations/updating.md"])
 def test_the_manual_names_the_package_version(name: str) -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
     text = (DOCS / name).read_text(encoding="utf-8")

@@ -22,7 +22,7 @@ from tauraft.server.sql.columns import sql_type
 from tauraft.testing import check_fsm
 from tests.docs.pages import DOCS, section, snippets, table
 
-PAGE = DOCS / "plugin-reference.md"
+PAGE = DOCS / "reference/plugin-reference.md"
 
 
 class Colour(StrEnum):
@@ -62,7 +62,7 @@ def test_the_size_limits_are_right() -> None:
 
 @pytest.mark.slow
 def test_the_state_machine_with_holds_is_deterministic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = [one.text for one in snippets(DOCS / "custom-holds.md", "python") if "class Devices(" in one.text]
+    (code,) = [one.text for one in snippets(DOCS / "plugins/custom-holds.md", "python") if "class Devices(" in one.text]
     (tmp_path / "acme_devices.py").write_text(code, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     try:

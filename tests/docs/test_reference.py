@@ -12,7 +12,11 @@ from tauraft.cli.main import COMMANDS, exit_code, root
 from tests.docs.pages import DOCS, load_extension, section, table
 from tools.surface import MODULES
 
-CONFIGURATION, ERRORS, CLI = DOCS / "configuration.md", DOCS / "errors.md", DOCS / "cli.md"
+CONFIGURATION, ERRORS, CLI = (
+    DOCS / "reference/configuration.md",
+    DOCS / "reference/errors.md",
+    DOCS / "reference/cli.md",
+)
 OF_BUNDLED_PLUGINS = ("barrier", "console", "counter", "cron", "election", "group", "kv", "lock", "queue")
 
 
@@ -46,7 +50,9 @@ def test_every_option_is_documented_with_its_default_and_the_classes_that_accept
 
 
 def test_the_api_reference_lists_every_public_module() -> None:
-    (listed,) = re.findall(r"```\{api-reference\}(.*?)```", (DOCS / "api.md").read_text("utf-8"), flags=re.DOTALL)
+    (listed,) = re.findall(
+        r"```\{api-reference\}(.*?)```", (DOCS / "reference/api.md").read_text("utf-8"), flags=re.DOTALL
+    )
     assert sorted(listed.split()) == sorted(MODULES)
 
 

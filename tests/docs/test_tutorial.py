@@ -19,7 +19,7 @@ from tests.docs.pages import DOCS, ROOT, snippets
 from tools import quick_python
 from tools.quick_python import QuickPython
 
-TUTORIAL = DOCS / "tutorial.md"
+TUTORIAL = DOCS / "start/tutorial.md"
 PATIENCE_S = 60.0
 
 

@@ -1,4 +1,4 @@
-"""Deploys the first example of docs/plugin-versions.md on three members, and the edit that the page warns of."""
+"""Deploys the first example of docs/plugins/plugin-versions.md on three members, and the edit that the page warns of."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.docs.recipes import recipe_text
 from tests.polling import wait_until
 
 NAMES = ("a", "b", "c")
-SECOND_RELEASE = recipe_text("plugin-versions.md", "class KioskV2")
+SECOND_RELEASE = recipe_text("plugins/plugin-versions.md", "class KioskV2")
 FIRST_RELEASE = SECOND_RELEASE.partition("class KioskV2")[0]
 
 

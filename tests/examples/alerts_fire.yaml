@@ -79,11 +79,11 @@ tests:
           - exp_labels: {severity: critical, namespace: /raft/a}
             exp_annotations:
               summary: "Several clusters serve /raft/a, so a lock can have two holders"
-              description: "Run `tauraft status` on each node, and keep one cluster as docs/recovery.md describes."
+              description: "Run `tauraft status` on each node, and keep one cluster as docs/operations/recovery.md describes."
           - exp_labels: {severity: critical, namespace: /raft/b}
             exp_annotations:
               summary: "Several clusters serve /raft/b, so a lock can have two holders"
-              description: "Run `tauraft status` on each node, and keep one cluster as docs/recovery.md describes."
+              description: "Run `tauraft status` on each node, and keep one cluster as docs/operations/recovery.md describes."
       - eval_time: 10m
         alertname: TauraftBackupProblem
         exp_alerts:

@@ -33,7 +33,9 @@ DOCKERFILES = {
     "Dockerfile": '"/src[http]"',
     "app/Dockerfile": '"/src[fsspec]" gunicorn s3fs',
 }  # with what each installs
-NUMBERS = set(re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "monitoring.md").read_text(encoding="utf-8")))
+NUMBERS = set(
+    re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "operations/monitoring.md").read_text(encoding="utf-8"))
+)
 
 
 def test_deployment_files_run_tauraft_up_with_valid_options() -> None:
@@ -225,7 +227,7 @@ def test_the_check_before_a_rollout_asks_the_pod_that_is_replaced_first() -> Non
     pod = f"{nodes['metadata']['name']}-{nodes['spec']['replicas'] - 1}"
     check = f"kubectl exec {pod} -- tauraft -n /raft/app can-stop --wait 300"
     assert check in text_of("kubernetes.yaml")
-    assert check in (ROOT / "docs/deployment.md").read_text(encoding="utf-8")
+    assert check in (ROOT / "docs/operations/deployment.md").read_text(encoding="utf-8")
 
 
 def test_the_deployments_labels_ports_and_volumes_are_consistent() -> None:

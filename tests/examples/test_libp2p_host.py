@@ -23,4 +23,6 @@ def test_a_client_on_one_host_writes_to_the_member_on_the_other(tmp_path: Path) 
         text=True,
         timeout=100,
     )
-    assert (finished.returncode, finished.stdout) == (0, snippets(DOCS / "libp2p.md", "text")[0].text), finished.stderr
+    assert (finished.returncode, finished.stdout) == (0, snippets(DOCS / "integrations/libp2p.md", "text")[0].text), (
+        finished.stderr
+    )

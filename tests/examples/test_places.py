@@ -1,4 +1,4 @@
-"""Tests the rows of docs/where-it-runs.md with the real programs. `minutes.py` covers reloads and kills of servers."""
+"""Tests the rows of docs/integrations/where-it-runs.md with the real programs. `minutes.py` covers reloads and kills of servers."""
 
 from __future__ import annotations
 

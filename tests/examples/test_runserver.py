@@ -1,4 +1,4 @@
-"""Tests what docs/where-it-runs.md says about Django's runserver.
+"""Tests what docs/integrations/where-it-runs.md says about Django's runserver.
 
 The parent process of runserver does not serve requests. It only restarts a child process after each code change.
 """

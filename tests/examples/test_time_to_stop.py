@@ -1,4 +1,4 @@
-"""The deployment examples and docs/deployment.md allow for the longest stop that tauraft's defaults permit."""
+"""The deployment examples and docs/operations/deployment.md allow for the longest stop that tauraft's defaults permit."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def number(pattern: str, text: str) -> int:
 
 
 def test_the_manual_states_the_longest_stops_and_allows_more_than_them() -> None:
-    text = section(DOCS / "deployment.md", "Time to stop")
+    text = section(DOCS / "operations/deployment.md", "Time to stop")
     totals = [(int(longest), int(allowed)) for longest, allowed in re.findall(r"\| (\d+) s \| (\d+) s \|", text)]
     assert [longest_s for longest_s, _ in totals] == [MEMBER_S, WITH_BACKUP_S, DISPOSABLE_S]
     assert all(longest_s < allowed_s for longest_s, allowed_s in totals)

@@ -1,4 +1,4 @@
-"""Tests what docs/where-it-runs.md says about uWSGI, which forks its workers from C code. The real uWSGI is used."""
+"""Tests what docs/integrations/where-it-runs.md says about uWSGI, which forks its workers from C code. The real uWSGI is used."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from tests.cluster.harness import ROOT, Processes
 from tests.hosts.switch import Network
 
 SWITCH = (sys.executable, "-m", "tests.hosts.switch")
-FIRST = 5  # the last byte of the first host's address, as in docs/running.md
+FIRST = 5  # the last byte of the first host's address, as in docs/operations/running.md
 _numbers = count()
 
 

@@ -1,4 +1,4 @@
-"""The programs of the README and of docs/running.md form one cluster on three hosts, and keep it running.
+"""The programs of the README and of docs/operations/running.md form one cluster on three hosts, and keep it running.
 
 The programs run as printed, except that their absolute paths are moved into each test host's directory.
 """
@@ -21,7 +21,7 @@ from tools.quick_python import run
 
 pytestmark = pytest.mark.slow
 
-README, RUNNING = ROOT / "README.md", DOCS / "running.md"
+README, RUNNING = ROOT / "README.md", DOCS / "operations/running.md"
 INSIDE_THE_LOCK = "only one host is here at a time"
 
 

@@ -64,7 +64,7 @@ def test_the_readme_test_fails_if_a_handler_sometimes_crashes(tally: ModuleType)
 
 
 def test_the_guide_begins_with_the_readme_plugin_and_its_test() -> None:
-    machine, _, test, *_ = pages.snippets(pages.DOCS / "writing-a-plugin.md", "python")
+    machine, _, test, *_ = pages.snippets(pages.DOCS / "plugins/writing-a-plugin.md", "python")
     assert (machine.text, test.text) == snippets()[::2]
 
 

@@ -1,6 +1,6 @@
 """Records and replays a release's log entries, with digests of the state and of the results after each entry.
 
-The current code must produce the same states and results from these entries (see docs/updating.md). To record random commands into
+The current code must produce the same states and results from these entries (see docs/operations/updating.md). To record random commands into
 FILE, put the release's tree on the path and run:
 
     python tests/released/entries.py FILE

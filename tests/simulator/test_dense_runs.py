@@ -48,7 +48,9 @@ def test_a_run_fails_if_it_never_calls_a_method_of_its_handles(monkeypatch: pyte
 
 
 def test_the_table_of_promises_names_each_subject_guarantee_and_primitive() -> None:
-    page, guarantees = ((DOCS / name).read_text(encoding="utf-8") for name in ("correctness.md", "guarantees.md"))
+    page, guarantees = (
+        (DOCS / name).read_text(encoding="utf-8") for name in ("reference/correctness.md", "reference/guarantees.md")
+    )
     headings = set(re.findall(r"^## (.*)", guarantees, re.MULTILINE)) - {"Assumptions", "What is not guaranteed"}
     expected = [f"(guarantees.md#{heading.lower().replace(' ', '-')})" for heading in sorted(headings)]
     expected += [f"(primitives/{path.name}" for path in (DOCS / "primitives").glob("*.md")]

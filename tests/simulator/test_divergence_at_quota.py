@@ -1,4 +1,4 @@
-"""Pins the bounds of the window in which one plugin's divergence can affect another's write (docs/guarantees.md)."""
+"""Pins the bounds of the window in which one plugin's divergence can affect another's write (docs/reference/guarantees.md)."""
 
 from __future__ import annotations
 

@@ -19,7 +19,12 @@ pytestmark = pytest.mark.untimed
 
 MARKS = ("typed", "file")
 # The fences of each of these pages form one module, apart from files.
-CHECKED_WHOLE = ("writing-a-plugin.md", "custom-holds.md", "plugin-reference.md", "plugin-versions.md")
+CHECKED_WHOLE = (
+    "plugins/writing-a-plugin.md",
+    "plugins/custom-holds.md",
+    "reference/plugin-reference.md",
+    "plugins/plugin-versions.md",
+)
 # Django has no type annotations, so the functions that its decorators return are untyped too.
 OTHERS_DECORATORS = {"django.md": "# mypy: allow-untyped-decorators\n"}
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"

@@ -9,7 +9,7 @@ workers = 2
 preload_app = True  # import the application once; each worker still starts the cluster itself
 threads = 8  # requests that wait for the cluster must leave a thread for the probes
 # After SIGTERM, a worker has this long to finish its requests and to close the cluster. A stop takes at most 69 s,
-# most of it for leaving the cluster and for the final backup (docs/deployment.md).
+# most of it for leaving the cluster and for the final backup (docs/operations/deployment.md).
 graceful_timeout = 80
 
 

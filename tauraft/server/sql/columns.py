@@ -3,7 +3,7 @@
 The SQL database stores each row as a JSON object with the field names as keys. A row that was written before a plugin
 upgrade therefore stays readable, and any field added since is NULL.
 
-``describe_table`` returns the SELECT that turns the JSON into typed columns. docs/plugin-reference.md lists the SQL
+``describe_table`` returns the SELECT that turns the JSON into typed columns. docs/reference/plugin-reference.md lists the SQL
 type of each Python type.
 
 Values that JSON cannot represent are written as strings:

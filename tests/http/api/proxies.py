@@ -1,4 +1,4 @@
-"""Runs nginx, HAProxy and Traefik on loopback, with the configurations that docs/proxies.md prints."""
+"""Runs nginx, HAProxy and Traefik on loopback, with the configurations that docs/http/proxies.md prints."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def running_proxies(
 
 def traefik_options() -> list[str]:
     """Return the static options that the page gives for Traefik's entry point."""
-    return re.findall(r"`(--entrypoints\.web\.http\.\S+)`", (DOCS / "proxies.md").read_text(encoding="utf-8"))
+    return re.findall(r"`(--entrypoints\.web\.http\.\S+)`", (DOCS / "http/proxies.md").read_text(encoding="utf-8"))
 
 
 def _configure(name: str, directory: Path, address: str, members: list[str]) -> list[str]:
     """Write the page's configuration with other addresses, and return the command that runs the proxy in one process."""
     program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
     assert program is not None, f"{name} is not installed; .ci/counterparts shows how to install it"
-    [snippet] = snippets(DOCS / "proxies.md", LANGUAGES[name])
+    [snippet] = snippets(DOCS / "http/proxies.md", LANGUAGES[name])
     text = snippet.text.replace("listen 8000", f"listen {address}").replace("bind :8000", f"bind {address}")
     for number, member in enumerate(members, 1):
         text = text.replace(f"10.0.0.{number}:8080", member)

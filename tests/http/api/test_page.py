@@ -12,7 +12,7 @@ import pytest
 from tests.docs.pages import DOCS, snippets
 from tests.http.nodes import NAMESPACE, Nodes
 
-PAGES = ("http.md", "api-tokens.md")  # the second continues the examples of the first
+PAGES = ("http/json-api.md", "http/api-tokens.md")  # the second continues the examples of the first
 SEPARATOR = "-- next command --"
 # `jq` is rarely installed, and the page only uses it to select one field, as in `jq -r .claims[0].body`.
 SELECT = """

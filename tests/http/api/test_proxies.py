@@ -1,4 +1,4 @@
-"""The JSON API works behind real proxies, with the configurations of docs/proxies.md and with their default timeouts.
+"""The JSON API works behind real proxies, with the configurations of docs/http/proxies.md and with their default timeouts.
 
 This needs nginx, HAProxy, Traefik, Node.js and npm's registry.
 """

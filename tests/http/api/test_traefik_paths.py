@@ -1,4 +1,4 @@
-"""Both remedies in docs/proxies.md keep Traefik from changing a key. The soak test needs Traefik."""
+"""Both remedies in docs/http/proxies.md keep Traefik from changing a key. The soak test needs Traefik."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ async def test_the_declared_calls_are_exactly_those_with_a_handler(world: World)
 
 
 def test_the_page_on_hooks_lists_every_call_that_a_hook_can_refuse() -> None:
-    page = (Path(__file__).parents[3] / "docs/hooks.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/hooks.md").read_text(encoding="utf-8")
     assert ADMINISTRATION_CALLS - set(re.findall(r"`call:(\w+)`", page)) == set()
 
 

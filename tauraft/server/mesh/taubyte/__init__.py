@@ -1,4 +1,4 @@
-"""Serves Taubyte's command format on ``/raft/v1/<namespace>`` of a stock libp2p host (docs/taubyte.md).
+"""Serves Taubyte's command format on ``/raft/v1/<namespace>`` of a stock libp2p host (docs/integrations/taubyte.md).
 
 A request passes through these modules in order::
 

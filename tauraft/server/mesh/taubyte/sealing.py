@@ -12,7 +12,7 @@ from it.
 Nothing in a sealed body identifies its sender, receiver, namespace, command or time, so it could be replayed.
 ``Sealing`` therefore remembers recent nonces and refuses a body that it has opened before. Each process keeps its own
 record of nonces. A cluster-wide record would refuse Taubyte's client, which sends the same sealed body to several
-members. docs/taubyte.md says what risk remains.
+members. docs/integrations/taubyte.md says what risk remains.
 """
 
 from __future__ import annotations

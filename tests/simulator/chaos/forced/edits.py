@@ -48,7 +48,7 @@ async def replay_with_another_put(stage: Stage) -> None:
 @forces("difference found while following")
 async def follow_with_fewer_revisions(stage: Stage) -> None:
     async with _edited_follower(stage, FEWER_REVISIONS) as follower, stage.client(host=follower) as rival:
-        # A command that is in flight together with the booking may get a wrong answer (docs/guarantees.md).
+        # A command that is in flight together with the booking may get a wrong answer (docs/reference/guarantees.md).
         with stage.nemesis.workloads[0].idle("no client"):
             await _book(stage)
         async with _holding(stage) as token:
