@@ -24,6 +24,8 @@ from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
 from tauraft.util.host_faults import is_transient
 
+_NO_SPACE = "there is no space left"
+
 
 class StorageError(Exception):
     """The base class of a log store's errors. Invalid arguments raise ``ValueError`` instead."""
@@ -56,10 +58,10 @@ class StorageFull(StorageError):
     other members may have stored its entry.
     """
 
-    def __init__(self, path: str, shortage: str = "") -> None:
-        super().__init__(f"{path}: {shortage or 'there is no space left'}")
+    def __init__(self, path: str, what: str = _NO_SPACE) -> None:
+        super().__init__(f"{path}: {what}")
         self.path = path
-        self.lacks_space = not shortage
+        self.lacks_space = what == _NO_SPACE
 
 
 class StorageFailed(StorageError):
