@@ -1,4 +1,4 @@
-"""Tests the recipe "Stopping with a flag" in docs/integrations/starlette.md, and the faults that it avoids."""
+"""Tests the recipe "Stopping with a flag" in docs/reference/shutdown.md, and the faults that it avoids."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Mailer:
     """The page's application. With ``is_late``, it sets its flag in the lifespan that it passes to tauraft instead."""
 
     def __init__(self, is_late: bool) -> None:
-        self.page = load_recipe("integrations/starlette.md", "stopping.set()")
+        self.page = load_recipe("reference/shutdown.md", "stopping.set()")
         self.cluster = self.page.cluster
         self.mail = self.cluster.queue("mail")
         self._lifespan = lifespan(self.cluster, self._set_flag_late) if is_late else self.page.outer

@@ -41,7 +41,8 @@ def test_the_manual_states_the_longest_stops_and_allows_more_than_them() -> None
     totals = [(int(longest), int(allowed)) for longest, allowed in re.findall(r"\| (\d+) s \| (\d+) s \|", text)]
     assert [longest_s for longest_s, _ in totals] == [MEMBER_S, WITH_BACKUP_S, DISPOSABLE_S]
     assert all(longest_s < allowed_s for longest_s, allowed_s in totals)
-    assert [int(step) for step in re.findall(r"\. \| (\d+) s \|", text)] == STEPS_S
+    steps = section(DOCS / "reference/shutdown.md", "The order of a shutdown")
+    assert [int(step) for step in re.findall(r"\. \| (\d+) s \|", steps)] == STEPS_S
 
 
 def test_docker_and_compose_allow_a_node_its_longest_stop() -> None:
