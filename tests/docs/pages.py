@@ -45,6 +45,15 @@ def named(page: Path) -> str:
     return str(page.relative_to(ROOT))
 
 
+def safety_rules() -> list[tuple[int, str, Path]]:
+    """Return the number, the title and the page of each safety rule, in the order of the numbers."""
+    return sorted(
+        (int(number), title, page)
+        for page in PAGES
+        for number, title in re.findall(r"^#+ SAFETY (\d+): (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
+    )
+
+
 def snippets(page: Path, *languages: str) -> list[Snippet]:
     text = page.read_text(encoding="utf-8")
     return [

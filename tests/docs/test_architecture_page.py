@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGES, ROOT, load_extension, named, section, table
+from tests.docs.pages import DOCS, PAGES, ROOT, load_extension, named, safety_rules, section, table
 
 pytestmark = pytest.mark.untimed
 
@@ -79,10 +79,14 @@ def test_the_listed_replica_states_exist_in_the_code() -> None:
     assert names and {name for name in names if not re.search(rf"\b{name}\b", code)} == set()
 
 
-def test_every_cited_safety_rule_is_on_the_safety_page() -> None:
-    rules = [
-        int(number) for number in re.findall(r"^### SAFETY (\d+): ", SAFETY.read_text(encoding="utf-8"), re.MULTILINE)
-    ]
+def test_the_index_lists_every_safety_rule_in_order_and_links_to_it() -> None:
+    row = r"^\| SAFETY (\d+) \| \[(.+)\]\((.+)#safety-\1-.+\) \|$"
+    rows = re.findall(row, SAFETY.read_text(encoding="utf-8"), re.MULTILINE)
+    assert rows and [(int(number), title, INTERNALS / page) for number, title, page in rows] == safety_rules()
+
+
+def test_every_cited_safety_rule_is_on_a_safety_page() -> None:
+    rules = [number for number, _, _ in safety_rules()]
     assert len(rules) == len(set(rules))
     pages = [(named(page), page.read_text(encoding="utf-8")) for page in PAGES]
     cited = {

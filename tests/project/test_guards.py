@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -27,6 +26,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.docs.pages import safety_rules
 from tools.quick_python import QuickPython
 
 ROOT = Path(__file__).parent.parent.parent
@@ -148,8 +148,7 @@ def test_each_guards_edit_matches_exactly_once_and_its_test_exists() -> None:
 
 
 def test_each_safety_rule_has_a_guard() -> None:
-    page = (ROOT / "docs/internals/safety.md").read_text(encoding="utf-8")
-    rules = re.findall(r"^### SAFETY (\d+):", page, flags=re.MULTILINE)
+    rules = [number for number, _, _ in safety_rules()]
     assert rules
     assert [rule for rule in rules if f"SAFETY-{rule}-1" not in GUARDS] == []
 
