@@ -61,7 +61,7 @@ async def test_a_lost_leader_does_not_wait_for_a_cleanup_in_asyncios_shield() ->
 @pytest.mark.backend("asyncio")
 async def test_the_tasks_of_a_lost_lease_can_write_unless_they_are_fenced(is_fenced: bool) -> None:
     unfenced = ("cluster.fenced(token).put", "cluster.kv.put")
-    page = load_recipe("primitives/locks.md", "async def report_all", replacing=None if is_fenced else unfenced)
+    page = load_recipe("reference/lock-details.md", "async def report_all", replacing=None if is_fenced else unfenced)
     host, probing, is_lost = MachineHost([*HOLDERS, Fencing]), list[Any](), asyncio.Event()
 
     async def probe_until_the_loss(service: str) -> str:

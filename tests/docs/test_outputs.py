@@ -154,7 +154,7 @@ SCENARIOS: list[tuple[str, str, Callable[..., list[str]]]] = [
     ("docs/reference/cli.md", "lock list", three_held_locks),
     ("docs/reference/cli.md", "queue watch", a_watch_that_is_resumed),
     ("docs/operations/monitoring.md", "^curl .*/readyz", a_node_that_serves_http),
-    ("docs/primitives/queues.md", "queue watch", an_item_that_is_put_claimed_and_returned),
+    ("docs/reference/queue-details.md", "queue watch", an_item_that_is_put_claimed_and_returned),
     ("docs/operations/recovery.md", "recover --dry-run$", a_stopped_node),
     ("docs/operations/recovery.md", "recover --dry-run --skip-entry", a_log_entry_that_crashes_the_node),
     ("docs/operations/recovery.md", "kv (put|get) recovery-check", a_running_node),

@@ -41,7 +41,7 @@ def test_deleted_jobs_count_towards_the_limit_but_stored_schedules_do_not(monkey
 
 @pytest.mark.parametrize(("spec", "days"), [("0 0 */2 * MON", [11, 25, 1]), ("0 0 1-31/2 * MON", [3, 4, 5])])
 def test_a_day_must_match_both_fields_only_if_one_starts_with_a_star(spec: str, days: list[int]) -> None:
-    assert f"`{spec}`" in CRON_PAGE
+    assert f"`{spec}`" in (DOCS / "reference/cron-details.md").read_text(encoding="utf-8")
     at_us = micros(datetime(2027, 1, 2, tzinfo=UTC))  # a Saturday
     for day in days:
         at_us = next_tick(read_spec(spec), at_us)

@@ -111,7 +111,7 @@ def test_conditional_update_skips_a_row_for_a_stale_token(server: str) -> None:
 
 def test_the_sqlalchemy_recipe_rejects_a_stale_token_on_mysql(server: str) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy", reason="needs the package sqlalchemy")
-    (recipe,) = [one for one in snippets(DOCS / "primitives" / "fencing.md", "python") if one.note == "fence.py"]
+    (recipe,) = [one for one in snippets(DOCS / "reference" / "fencing-recipes.md", "python") if one.note == "fence.py"]
     fence = ModuleType("fence")
     exec(compile(recipe.text, str(recipe.page), "exec"), vars(fence))
     engine = sqlalchemy.create_engine(f"mysql+pymysql://root@/shop?unix_socket={server}")

@@ -1,4 +1,4 @@
-"""The recipe for SQLAlchemy in docs/primitives/fencing.md."""
+"""The recipe for SQLAlchemy in docs/reference/fencing-recipes.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.docs.pages import DOCS, snippets
 
 
 def test_a_stale_token_rolls_the_transaction_back() -> None:
-    (recipe,) = [one for one in snippets(DOCS / "primitives" / "fencing.md", "python") if one.note == "fence.py"]
+    (recipe,) = [one for one in snippets(DOCS / "reference" / "fencing-recipes.md", "python") if one.note == "fence.py"]
     page = ModuleType("fence")
     exec(compile(recipe.text, str(recipe.page), "exec"), vars(page))
     engine = create_engine("sqlite://")
