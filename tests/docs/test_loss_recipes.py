@@ -91,7 +91,7 @@ def test_a_dependency_that_has_lost_its_lock_can_write_unless_it_is_fenced(is_fe
     unfenced = ("cluster.fenced(hold.token).put", "cluster.kv.put")
     with tauraft.Cluster("/raft/cart", storage="memory") as cluster:
         page = load_recipe(
-            "integrations/starlette.md", "def cart()", replacing=None if is_fenced else unfenced, cluster=cluster
+            "reference/lost-holds.md", "def cart()", replacing=None if is_fenced else unfenced, cluster=cluster
         )
         app, cart = fastapi.FastAPI(), fastapi.Depends(page.cart)
 

@@ -116,7 +116,7 @@ async def test_a_cancellation_during_a_backoff_is_the_blocks_own(depth):
 
     if sys.version_info >= (3, 11, 4):
         assert await is_swallowed(body, depth)
-    else:  # ``except*`` wraps the cancellation in a group, as docs/reference/guarantees.md says
+    else:  # ``except*`` wraps the cancellation in a group, as docs/reference/lost-holds.md says
         with pytest.RaisesGroup(asyncio.CancelledError):
             await is_swallowed(body, depth)
 
