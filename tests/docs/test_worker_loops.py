@@ -81,7 +81,8 @@ async def test_an_async_worker_returns_when_its_cluster_object_stops(
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     monkeypatch.setenv("TAURAFT_DATA_DIR", str(tmp_path / "data"))
     monkeypatch.setenv("TAURAFT_EXPECT", "1")
-    page = load_recipe("integrations/starlette.md", f"async def {loop}")
+    name = "reference/shutdown.md" if loop == "send_batches" else "integrations/starlette.md"
+    page = load_recipe(name, f"async def {loop}")
     failures: list[str] = []
 
     def note_failure(message: str) -> None:

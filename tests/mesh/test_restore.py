@@ -1,4 +1,4 @@
-"""A backup can be restored for a member that runs on the application's host, as docs/integrations/libp2p.md describes."""
+"""A backup can be restored for a member that runs on the application's host, as docs/reference/libp2p-details.md says."""
 
 from __future__ import annotations
 
