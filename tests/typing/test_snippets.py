@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, snippets
+from tests.docs.pages import DOCS, PAGES, ROOT, snippets
 
 pytestmark = pytest.mark.untimed
 
@@ -21,7 +21,9 @@ MARKS = ("typed", "file")
 # The fences of each of these pages form one module, apart from files.
 CHECKED_WHOLE = (
     "plugins/writing-a-plugin.md",
+    "plugins/publishing.md",
     "plugins/custom-holds.md",
+    "reference/plugin-changes.md",
     "reference/plugin-reference.md",
     "plugins/plugin-versions.md",
 )
@@ -36,7 +38,7 @@ def test_application_code_passes_mypy_strict(tmp_path: Path) -> None:
     pages = tmp_path / "pages"
     pages.mkdir()
     for page in PAGES:
-        if page.name in CHECKED_WHOLE:
+        if page in [DOCS / name for name in CHECKED_WHOLE]:
             text = "\n".join(
                 snippet.text for snippet in snippets(page, "python") if snippet.mark not in ("from", "file")
             )
