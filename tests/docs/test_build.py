@@ -43,7 +43,7 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     changelog = (built / "changelog.html").read_text(encoding="utf-8")
     assert "Safety fixes" in changelog and 'href="guarantees.html#after-a-loss"' in changelog
     assert "tauraft lock break" in text_of(built / "cli.html")
-    views = text_of(built / "sql-and-time-travel.html")
+    views = text_of(built / "reference/sql.html")
     assert "tauraft_locks_holds" in views and "queue_items" in views
 
 
