@@ -81,7 +81,7 @@ class Member:
     ``host`` is its host name, and its ``addresses`` can be passed to ``peers=``. ``label`` is the name that the
     member's program chose for itself.
 
-    ``health`` is the member's health as the answering node sees it (docs/operations/monitoring.md). If it is not "healthy",
+    ``health`` is the member's health as the answering node sees it (docs/reference/members.md). If it is not "healthy",
     ``health_reason`` explains why. ``is_ready`` is true if the member is up to date and serves clients. ``lag_bytes``
     is the approximate size of the log entries that the member has yet to store or apply, and ``lag_s`` is the age of
     the oldest such entry. These five fields change from moment to moment, so they are ignored when members are compared

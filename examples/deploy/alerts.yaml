@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. List this file under rule_files in the Prometheus configuration.
-# docs/operations/monitoring.md describes each metric. The thresholds are starting points that you can adjust.
+# docs/reference/metrics.md describes each metric. The thresholds are starting points that you can adjust.
 #
 # If the scrape targets have their own "namespace" label, as in Kubernetes, scrape them with honor_labels: true.
 

@@ -1,4 +1,4 @@
-"""The descriptions of tauraft's own metrics, for the HELP lines of ``/metrics``. docs/operations/monitoring.md has the details."""
+"""The descriptions of tauraft's own metrics, for the HELP lines of ``/metrics``. docs/reference/metrics.md has the details."""
 
 from __future__ import annotations
 

@@ -324,7 +324,7 @@ def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nod
 def test_a_rolling_restart_or_replacement_moves_the_backups_to_an_empty_folder(
     nodes: Nodes, url: Path, on_close: str
 ) -> None:
-    """These are the first steps of "Moving to another bucket" in docs/operations/backups.md."""
+    """These are the first steps of "Moving to another bucket" in docs/reference/backup-folder.md."""
     options: dict[str, Any] = {"backup_interval": 1, "on_close": on_close, "disposable": on_close == "leave"}
     members = nodes.voters("a", "b", "c", backup_url=url, expect=3, **options)[::-1]  # the leader moves last
     members[0].kv.put("key", b"kept")

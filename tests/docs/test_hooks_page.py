@@ -56,7 +56,7 @@ def test_every_metric_is_documented_with_its_type() -> None:
         cluster.set_quota(1 << 20)
         cluster.schedules.put("nightly", "0 3 * * *")
         measured = set(re.findall(r"^# TYPE (\w+) (\w+)$", exposition(cluster.metrics()), flags=re.MULTILINE))
-    page = (DOCS / "operations/monitoring.md").read_text(encoding="utf-8")
+    page = (DOCS / "reference/metrics.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ((?:`tauraft_\w+`(?:, )?)+) \| (\w+) \|", page, flags=re.MULTILINE)
     documented = {(name, kind) for names, kind in rows for name in re.findall(r"\w+", names)}
     assert documented == measured | ELSEWHERE

@@ -156,7 +156,7 @@ SCENARIOS: list[tuple[str, str, Callable[..., list[str]]]] = [
     ("docs/operations/monitoring.md", "^curl .*/readyz", a_node_that_serves_http),
     ("docs/reference/queue-details.md", "queue watch", an_item_that_is_put_claimed_and_returned),
     ("docs/operations/recovery.md", "recover --dry-run$", a_stopped_node),
-    ("docs/operations/recovery.md", "recover --dry-run --skip-entry", a_log_entry_that_crashes_the_node),
+    ("docs/reference/recovery-details.md", "recover --dry-run --skip-entry", a_log_entry_that_crashes_the_node),
     ("docs/operations/recovery.md", "kv (put|get) recovery-check", a_running_node),
     ("docs/reference/older-versions.md", "migrate --dry-run", data_of_the_first_release),
 ]
@@ -164,9 +164,9 @@ SCENARIOS: list[tuple[str, str, Callable[..., list[str]]]] = [
 # The `text` fences that have no mark, by page and beginning, and the test that compares each one.
 FATAL_ENTRY = "the process ran out of memory"
 UNMARKED_TEXT = [
-    ("docs/operations/recovery.md", FATAL_ENTRY),  # test_a_crashed_node_reports_what_the_page_shows
+    ("docs/reference/recovery-details.md", FATAL_ENTRY),  # test_a_crashed_node_reports_what_the_page_shows
     ("docs/integrations/libp2p.md", "b'hello'"),  # tests/examples/test_libp2p_host.py
-    ("docs/operations/running.md", "<data dir>/"),  # not an output: a diagram
+    ("docs/reference/members.md", "<data dir>/"),  # not an output: a diagram
     ("docs/start/tutorial.md", "kill -9 <"),  # not an output: a command with a placeholder
 ]
 LANGUAGES_OF_SOURCE_CODE = {"python", "sql", "toml", "ini", "nginx", "haproxy", "yaml", "js"}
@@ -188,7 +188,9 @@ def test_commands_print_what_the_page_shows(
 
 @pytest.mark.slow
 def test_a_crashed_node_reports_what_the_page_shows(processes: Processes) -> None:
-    (shown,) = [one for one in snippets(DOCS / "operations/recovery.md", "text") if one.text.startswith(FATAL_ENTRY)]
+    (shown,) = [
+        one for one in snippets(DOCS / "reference/recovery-details.md", "text") if one.text.startswith(FATAL_ENTRY)
+    ]
     error = error_of_a_crashed_node(processes.directory / "node")
     assert matches(shown.text, error), f"{shown.where}\nshows:\n{shown.text}but the error is:\n{error}"
 

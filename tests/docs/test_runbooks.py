@@ -1,4 +1,4 @@
-"""Runs the commands of the runbooks in docs/operations/backups.md in a shell, as they are written."""
+"""Runs the commands of the manual's runbooks for backups in a shell, as they are written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Follows the steps of docs/operations/updating.md for a directory that 0.6.0 wrote with a nondeterministic plugin."""
+"""Follows the steps of docs/reference/older-versions.md for a directory that 0.6.0 wrote with a nondeterministic plugin."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Host:
 
 def printed_command(name: str) -> list[str]:
     (line,) = [
-        one.text for one in snippets(DOCS / "operations/updating.md", "console") if f"/raft/app {name}" in one.text
+        one.text for one in snippets(DOCS / "reference/older-versions.md", "console") if f"/raft/app {name}" in one.text
     ]
     return ["-m", *shlex.split(line.removeprefix("$ "))]
 

@@ -34,7 +34,7 @@ DOCKERFILES = {
     "app/Dockerfile": '"/src[fsspec]" gunicorn s3fs',
 }  # with what each installs
 NUMBERS = set(
-    re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "operations/monitoring.md").read_text(encoding="utf-8"))
+    re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "reference/metrics.md").read_text(encoding="utf-8"))
 )
 
 

@@ -1,4 +1,4 @@
-"""Plays an operator who rehearses restores and moves the backups, with the commands of docs/operations/backups.md.
+"""Plays an operator who rehearses restores and moves the backups, with the commands of the manual.
 
 Each method raises ``Fault`` if it has not had its effect, so no step passes by doing nothing. ``steps`` decides what happens
 to production meanwhile.

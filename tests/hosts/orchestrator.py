@@ -4,7 +4,7 @@
 
 The seed chooses the steps of ``steps.py``, but not the timing of the processes. After each step, every pod must serve, the
 lock must never have had two holders, and its tokens must have grown. No acknowledged write may be missing, and no operator
-may be needed, except where docs/operations/deployment.md says so. The exit code is 1 for any of these faults. It is 3 if they did not
+may be needed, except where docs/operations/disposable-replicas.md says so. The exit code is 1 for any of these faults. It is 3 if they did not
 occur, but writes paused for too long in a graceful step. This needs root, iproute2, and a kernel with bridges and veth devices.
 
 A run of 100 steps has each kind of drill and move, followed by a restore. None of them may lose a write, and production

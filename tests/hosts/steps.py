@@ -1,7 +1,7 @@
-"""Provides the orchestrator's steps, which cover the table "What happens" in docs/operations/deployment.md, drills and moves.
+"""Provides the orchestrator's steps, which cover the table in docs/operations/disposable-replicas.md, drills and moves.
 
 A step forgives lost writes, or repairs the cluster, only where that table says so. No step cuts a running cluster off from
-both the bucket and new pods, because docs/operations/backups.md allows two clusters then.
+both the bucket and new pods, because docs/reference/backup-folder.md allows two clusters then.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs each call that docs/operations/quota.md gives for deleting a row that would otherwise stay."""
+"""Runs each call that docs/reference/quota-rules.md gives for deleting a row that would otherwise stay."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import pytest
 from tauraft.testing import MemoryCluster
 from tests.docs.pages import DOCS
 
-SECTION = (DOCS / "operations/quota.md").read_text(encoding="utf-8").split("## Rows that stay")[1].split("\n## ")[0]
+SECTION = (
+    (DOCS / "reference/quota-rules.md").read_text(encoding="utf-8").split("## Rows that stay")[1].split("\n## ")[0]
+)
 CALLS = re.findall(r"\| `cluster\.(.+?)`", SECTION)
 NAMES = {"name": "it", "count": 1, "parties": 1, "permits": 1, "rate": 1_000, "burst": 1}
 CREATED_BY = {

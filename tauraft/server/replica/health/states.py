@@ -2,7 +2,7 @@
 
 Readiness checks, the status, metrics, the console and membership decisions all use this definition. They read it
 through ``Replica.health.members()`` and ``Replica.health.own()``. This module has only the values and pure functions,
-and ``monitor`` collects the evidence. docs/operations/monitoring.md describes the states for operators, and
+and ``monitor`` collects the evidence. docs/reference/members.md describes the states for operators, and
 docs/internals/health.md explains the design.
 """
 
