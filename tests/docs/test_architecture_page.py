@@ -58,6 +58,12 @@ def test_the_listed_folders_match_the_layers_of_the_import_contract() -> None:
     assert packages == sorted(packages, key=place.__getitem__)
 
 
+def test_the_drawing_of_the_layers_shows_the_listed_folders_in_order() -> None:
+    _, folders, _ = section(ARCHITECTURE, "Folders").split("\n|---", 2)
+    drawn = re.findall(r">(\w+)/<", (DOCS / "pictures/layers.svg").read_text(encoding="utf-8"))
+    assert drawn and drawn == re.findall(r"^\| `(\w+)/` \|", folders, flags=re.MULTILINE)
+
+
 def test_every_step_of_the_write_path_names_an_existing_function() -> None:
     (outline,) = re.findall(
         r"^```\{road\}\n(.*?)^```", ARCHITECTURE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE
