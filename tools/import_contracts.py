@@ -8,7 +8,7 @@ Modules are given as patterns, such as ``tauraft_primitives.*.messages``, where 
 matches a module and all its submodules. If the pattern ends with ``$``, it matches only that module.
 
 Import-linter's own ``forbidden`` contract requires every forbidden module to be named and to exist. These contracts
-accept a pattern that matches nothing, so a contract can be written before the package that it protects.
+accept a pattern that matches nothing, so tests/project/test_import_contracts.py looks for such patterns.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from grimp import ImportGraph
 from importlinter import Contract, ContractCheck, fields, output
 
 
-def _matcher(patterns: set[str]) -> re.Pattern[str]:
+def matcher(patterns: set[str]) -> re.Pattern[str]:
     """Compile ``patterns`` into one regular expression that matches the names of the modules that they cover."""
     named = (
         re.escape(pattern.removesuffix("$")).replace(r"\*", r"[^.]+") + ("" if pattern.endswith("$") else r"(?:\..+)?")
@@ -38,7 +38,7 @@ class OnlyContract(Contract):
     allowed: Any = fields.SetField(subfield=fields.StringField())
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
-        source, allowed = _matcher(self.sources), _matcher(self.allowed)
+        source, allowed = matcher(self.sources), matcher(self.allowed)
         wrong = sorted(
             (importer, imported)
             for importer in graph.modules
@@ -61,7 +61,7 @@ class NeverContract(Contract):
     forbidden: Any = fields.SetField(subfield=fields.StringField())
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
-        source, forbidden = _matcher(self.sources), _matcher(self.forbidden)
+        source, forbidden = matcher(self.sources), matcher(self.forbidden)
         chains: list[Any] = []
         for importer in sorted(filter(source.fullmatch, graph.modules)):
             # Searching for a chain is slow, so first find out which forbidden modules are reachable at all.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -10,7 +11,8 @@ from pathlib import Path
 import pytest
 from grimp import ImportGraph, build_graph
 
-from tools.import_contracts import NeverContract, OnlyContract
+from tests.project.fresh_process import SOURCES
+from tools.import_contracts import NeverContract, OnlyContract, matcher
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -60,6 +62,19 @@ def test_the_never_contract_detects_indirect_imports() -> None:
     graph = graph_of(("us.client", "us.session"), ("us.session", "us.types"), ("us.types", "us.node.driver"))
     assert not never(graph, ["us.client"], ["us.node"])
     assert never(graph, ["us.client"], ["us.storage"])
+
+
+def test_every_pattern_for_our_own_modules_matches_one() -> None:
+    """After a module has moved, a contract that names its old place would pass without checking anything."""
+    modules = [
+        ".".join(file.relative_to(source).with_suffix("").parts).removesuffix(".__init__")
+        for package, source in SOURCES.items()
+        for file in (source / package).rglob("*.py")
+    ]
+    contracts = (ROOT / ".importlinter").read_text(encoding="utf-8").replace("**", "*")
+    patterns = set(re.findall(r"^ +(tauraft\S*)$", contracts, re.MULTILINE))
+    assert patterns
+    assert {pattern for pattern in patterns if not any(map(matcher({pattern}).fullmatch, modules))} == set()
 
 
 def test_packages_have_no_import_cycle_even_under_type_checking() -> None:

@@ -83,12 +83,12 @@ def test_every_bundled_plugin_is_listed_and_the_released_entry_points_remain() -
     assert PROJECT["project"]["entry-points"]["tauraft"] == listed
 
 
-def test_files_exempt_from_the_banned_api_rule_exist() -> None:
-    """When a file is renamed, its exemption from the banned-API rule (TID251) must not remain under the old name."""
-    exempt = PROJECT["tool"]["ruff"]["lint"]["per-file-ignores"]
-    rooms = [room for room, rules in exempt.items() if "TID251" in rules and room.endswith(".py") and "*" not in room]
-    assert rooms
-    assert [room for room in rooms if not (ROOT / room).exists()] == []
+def test_files_exempt_from_ruffs_rules_exist() -> None:
+    """When a file is renamed, its exemption must not remain under the old name."""
+    ruff = PROJECT["tool"]["ruff"]
+    patterns = [*ruff["lint"]["per-file-ignores"], *ruff["extend-exclude"]]
+    assert patterns
+    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
 
 
 @pytest.mark.slow
