@@ -1,4 +1,4 @@
-"""Runs the same workloads against three tauraft nodes and three etcd nodes, and prints the tables of docs/reference/speed.md.
+"""Runs the same workloads against three tauraft nodes and three etcd nodes, and prints the results as tables.
 
     uv pip install --group etcd          # etcd's client library; `etcd` itself must be on the PATH
     python -m benchmarks.versus_etcd small

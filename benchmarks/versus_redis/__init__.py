@@ -1,4 +1,4 @@
-"""Compares an embedded tauraft member with Redis, for one blocking caller, and prints the tables of docs/reference/speed.md.
+"""Compares an embedded tauraft member with Redis, for one blocking caller, and prints the results as tables.
 
     uv pip install --group redis         # redis-py and dramatiq; `redis-server` itself must be on the PATH
     python -m benchmarks.versus_redis

@@ -12,7 +12,12 @@ from types import ModuleType
 ROOT = Path(__file__).parent.parent.parent
 DOCS = ROOT / "docs"
 PAGES = sorted(
-    [*ROOT.glob("*.md"), *ROOT.glob("tests/*.md"), *(page for page in DOCS.rglob("*.md") if "_build" not in page.parts)]
+    [
+        *ROOT.glob("*.md"),
+        *ROOT.glob("tests/*.md"),
+        *ROOT.glob("benchmarks/*.md"),
+        *(page for page in DOCS.rglob("*.md") if "_build" not in page.parts),
+    ]
 )
 
 _FENCE = re.compile(

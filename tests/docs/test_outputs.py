@@ -198,7 +198,7 @@ def test_a_crashed_node_reports_what_the_page_shows(processes: Processes) -> Non
 def is_compared(shown: ShownOutput) -> bool:
     if shown.page in ("docs/http/json-api.md", "docs/http/api-tokens.md"):  # tests/http/api/test_page.py
         return bool(shown.command) and shown.fence.mark != "started"
-    if (shown.page, shown.command) == ("README.md", "tauraft demo"):  # tests/cli/commands/test_demo.py
+    if (shown.page, shown.command) == ("README.md", "make demo"):  # tests/cli/commands/test_demo.py
         return True
     return any(page == shown.page and re.search(selector, shown.command) for page, selector, _ in SCENARIOS)
 

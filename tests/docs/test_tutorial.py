@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import DOCS, ROOT, snippets
+from tests.polling import wait_until
 from tools import quick_python
 from tools.quick_python import QuickPython
 
@@ -35,6 +36,7 @@ class Terminal:
             env=environment(directory),
         )
         self._turns: list[int] = []
+        self.reports = 0
         self._more = threading.Condition()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
@@ -42,6 +44,7 @@ class Terminal:
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
+            self.reports += "REPORT for" in line
             if found := re.match(r"turn (\d+): \w+, token (\d+)$", line):
                 with self._more:
                     self._turns.append(int(found[2]))
@@ -114,6 +117,10 @@ def test_the_tutorials_processes_share_a_lock_and_survive_a_leader_kill(
     for name, terminal in terminals.items():
         if name != led:
             assert terminal.next_token() > greatest
+    before = {terminal: terminal.reports for name, terminal in terminals.items() if name != led}
+    wait_until(
+        lambda: any(one.reports > before[one] for one in before), "a survivor runs the job", timeout_s=PATIENCE_S
+    )
 
     terminals[led].end()
     terminals[led] = Terminal(led, tmp_path)

@@ -65,13 +65,14 @@ def assert_scripts_share_one_cluster(hosts: Hosts, members: list[Worker], script
 
 def test_the_program_of_the_readme_forms_one_cluster_in_which_scripts_take_the_lock(hosts: Hosts) -> None:
     distribute_key(hosts, README)
-    members = [host.script(documented(README, "three hosts and one key")) for host in hosts.hosts]
+    program = documented(README, "three hosts and one key")
+    members = [host.script(program) for host in hosts.hosts]
     assert {member.line() for member in members} == {f"Writing report {number}" for number in (1, 2, 3)}
 
-    # The README tells a script, such as its first program, to open a client in place of the cluster object.
+    # The README tells a script to open a client in place of the member. This one does the same work, and exits.
     found = re.search(r"`(tauraft\.Client\(.*?\))`", README.read_text(encoding="utf-8"))
     assert found is not None
-    script = snippets(README, "python")[0].text.replace('tauraft.Cluster("/raft/demo")', found[1])
+    script = re.sub(r"tauraft\.Cluster\([^)]*\)", found[1], program).replace("cluster.wait_until_stopped()", "")
     assert_scripts_share_one_cluster(hosts, members, script, first_number=4)
 
 

@@ -48,12 +48,11 @@ def test_a_run_fails_if_it_never_calls_a_method_of_its_handles(monkeypatch: pyte
 
 
 def test_the_table_of_promises_names_each_subject_guarantee_and_primitive() -> None:
-    page, guarantees = (
-        (DOCS / name).read_text(encoding="utf-8") for name in ("reference/correctness.md", "reference/guarantees.md")
-    )
+    page = (DOCS.parent / "tests/PROMISES.md").read_text(encoding="utf-8")
+    guarantees = (DOCS / "reference/guarantees.md").read_text(encoding="utf-8")
     headings = set(re.findall(r"^## (.*)", guarantees, re.MULTILINE)) - {"Assumptions", "What is not guaranteed"}
-    expected = [f"(guarantees.md#{heading.lower().replace(' ', '-')})" for heading in sorted(headings)]
-    expected += [f"(primitives/{path.name}" for path in (DOCS / "primitives").glob("*.md")]
+    expected = [f"/guarantees.md#{heading.lower().replace(' ', '-')})" for heading in sorted(headings)]
+    expected += [f"/primitives/{path.name}" for path in (DOCS / "primitives").glob("*.md") if path.stem != "index"]
     expected += [f"*{subject}*" for subject in SUBJECTS]
     assert [text for text in expected if text not in page] == []
     assert [path for path in re.findall(r"`(tests/\S+)`", page) if not (DOCS.parent / path).exists()] == []

@@ -39,7 +39,7 @@ def test_the_demo_survives_a_leader_kill_and_matches_the_readme(tmp_path: Path) 
     assert 0 < verdict["gap_around_kill_ms"] < 20_000
     assert list(tmp_path.iterdir()) == [], "the demo left something behind"
 
-    (shown,) = [one for one in shown_outputs(ROOT / "README.md") if one.command == "tauraft demo"]
+    (shown,) = [one for one in shown_outputs(ROOT / "README.md") if one.command == "make demo"]
     printed = story(Verdict(**verdict))  # the demo's final output without --json
     assert matches(shown.text, printed, ANY_NUMBER), f"{shown.where}:\n{printed}"
 
