@@ -50,10 +50,8 @@ def test_every_option_is_documented_with_its_default_and_the_classes_that_accept
 
 
 def test_the_api_reference_lists_every_public_module() -> None:
-    (listed,) = re.findall(
-        r"```\{api-reference\}(.*?)```", (DOCS / "reference/api.md").read_text("utf-8"), flags=re.DOTALL
-    )
-    assert sorted(listed.split()) == sorted(MODULES)
+    text = "".join(page.read_text("utf-8") for page in (DOCS / "reference/api.md", *DOCS.glob("reference/api/*.md")))
+    assert sorted(re.findall(r"module(?:::|\}) (\S+)", text)) == sorted(MODULES)
 
 
 def test_every_public_class_and_method_has_a_docstring() -> None:
