@@ -12,7 +12,7 @@ import time
 import pytest
 import trio
 
-from tauraft.engine import bridge
+from tauraft.engine.bridge.calls import Completions, Pending
 from tauraft.engine.engine import Engine
 
 CHANCE = 0.3
@@ -63,8 +63,8 @@ def pytest_runtest_call(item):
             (threading.Event, "set"),
             (Engine, "post"),
             (Engine, "post_from_loop"),
-            (bridge.Pending, "run"),
-            (bridge.Completions, "complete"),
+            (Pending, "run"),
+            (Completions, "complete"),
         ]:
             patch.setattr(owner, name, jitter.around(getattr(owner, name)))
         return (yield)

@@ -12,7 +12,7 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, Final, Generic, TypeVar
 
-from tauraft.engine.bridge import has_ended, scope_here, task_number
+from tauraft.engine.bridge.scopes import has_ended, scope_here, task_number
 
 T = TypeVar("T")
 

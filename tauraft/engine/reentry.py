@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from tauraft.engine.background import asyncio_loop_here
-from tauraft.engine.bridge import has_ended, scope_here
+from tauraft.engine.bridge.scopes import has_ended, scope_here
 
 H = TypeVar("H")
 HasBlock = Callable[[FrameType, object], bool]  # whether this frame is inside a ``with`` block of this hold

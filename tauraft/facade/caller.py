@@ -13,7 +13,8 @@ from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
-from tauraft.engine.bridge import AsyncPending, SignalState
+from tauraft.engine.bridge import SignalState
+from tauraft.engine.bridge.calls import AsyncPending
 from tauraft.engine.processes import job_process
 from tauraft.facade import version_checks
 from tauraft.facade.caller_core import (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tauraft.engine.bridge import InFlightWork, has_ended
+from tauraft.engine.bridge.in_flight import InFlightWork
+from tauraft.engine.bridge.scopes import has_ended
 
 DRAIN_POLL_S: Final = 0.02
 

@@ -13,7 +13,8 @@ import trio
 
 from tauraft import errors
 from tauraft.engine import engine, switch_interval
-from tauraft.engine.bridge import Reply, SignalState, run_callback_in_thread
+from tauraft.engine.bridge import SignalState, run_callback_in_thread
+from tauraft.engine.bridge.calls import Reply
 from tauraft.engine.engine import Engine
 from tauraft.engine.refusals import Refusals
 

@@ -22,7 +22,8 @@ import trio
 
 from tauraft import errors
 from tauraft.client.waiters import Step
-from tauraft.engine.bridge import Reply, run_callback_in_thread
+from tauraft.engine.bridge import run_callback_in_thread
+from tauraft.engine.bridge.calls import Reply
 from tauraft.engine.engine import Engine
 from tauraft.fsm.codecs.caller_types import types_of
 from tauraft.fsm.codecs.payloads import decode_answer, encode_message

@@ -23,9 +23,10 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from tauraft import errors
-from tauraft.engine import bridge
 from tauraft.engine.background import AsyncTasks, asyncio_loop_here
 from tauraft.engine.block_scope import BlockScope
+from tauraft.engine.bridge.calls import mailbox_here
+from tauraft.engine.bridge.scopes import thread_number
 from tauraft.facade.drain import DRAIN_POLL_S, Drain
 from tauraft.util.system import SAME_SIGTERM_S
 
@@ -105,7 +106,7 @@ class AsyncSigtermGuard(_Handler):
 
     def __init__(self, on_stop: OnStop) -> None:
         self._tasks = AsyncTasks()
-        self._leave_soon: Callable[[], object] = bridge.mailbox_here().caller_of(lambda: self._tasks.start(self._leave))
+        self._leave_soon: Callable[[], object] = mailbox_here().caller_of(lambda: self._tasks.start(self._leave))
         super().__init__(on_stop)
         self._scope = BlockScope()
         self._timer: Any = None
@@ -165,7 +166,7 @@ class SigtermGuard(_Handler):
     def __init__(self, on_stop: OnStop) -> None:
         self._is_due = self._has_left = False
         self._repeating = _thread.allocate_lock()  # held while the other thread may send a signal
-        self._scope, self._thread = bridge.thread_number(), _thread.get_ident()
+        self._scope, self._thread = thread_number(), _thread.get_ident()
         super().__init__(on_stop)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tauraft.client.waiters import Done, Submission
-from tauraft.engine.bridge import Post, Reply
+from tauraft.engine.bridge.calls import Post, Reply
 from tauraft.engine.running_blocks import RunningBlock
 
 

@@ -20,7 +20,8 @@ from tauraft.client import causes
 from tauraft.client.renewals import margin_ns
 from tauraft.client.session import State
 from tauraft.client.waiters import NEVER, Submission
-from tauraft.engine.bridge import SignalState, Work, scope_here, thread_number
+from tauraft.engine.bridge import SignalState, Work
+from tauraft.engine.bridge.scopes import scope_here, thread_number
 from tauraft.engine.running_blocks import RunningBlock, StoppableRun, blocks_here, ending_waits, note_loss_seen
 from tauraft.facade.hold_tracking.hold_state import HoldState, state_of
 from tauraft.fsm import Command

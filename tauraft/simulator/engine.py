@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from tauraft.engine.bridge import Completions, Waiter
+from tauraft.engine.bridge.calls import Completions, Waiter
 from tauraft.engine.engine import Engine
 from tauraft.errors import Shutdown
 from tauraft.simulator.clock import SimulatedClock

@@ -24,7 +24,8 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from tauraft.engine.background import asyncio_loop_here, observe_starts
-from tauraft.engine.bridge import Waiter, scope_here
+from tauraft.engine.bridge.calls import Waiter
+from tauraft.engine.bridge.scopes import scope_here
 from tauraft.util.logs import get_logger
 
 logger: Final = get_logger("tauraft.testing")

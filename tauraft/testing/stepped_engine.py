@@ -27,7 +27,7 @@ import trio
 import trio.testing
 
 from tauraft.client.waiters import NEVER, Request, Submission
-from tauraft.engine.bridge import Call, Completions, Mailbox, Reply, Waiter
+from tauraft.engine.bridge.calls import Call, Completions, Mailbox, Reply, Waiter
 from tauraft.engine.engine import Engine
 from tauraft.limits import SECOND_NS
 from tauraft.simulator.clock import AlarmClock

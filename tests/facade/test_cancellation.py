@@ -184,7 +184,7 @@ OURS = (
     "tauraft/facade/lifecycle.py",
     "tauraft/facade/tenure.py",
     "tauraft/facade/_blocking/caller.py",
-    "tauraft/engine/bridge.py",
+    "tauraft/engine/bridge/",
     "tauraft/engine/engine.py",
     "tauraft/handle/",
     "tauraft/_blocking",

@@ -17,7 +17,7 @@ import trio
 
 from tauraft import errors
 from tauraft.engine import engine as engine_room
-from tauraft.engine.bridge import mailbox_here
+from tauraft.engine.bridge.calls import mailbox_here
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives

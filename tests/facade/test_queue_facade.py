@@ -18,7 +18,8 @@ import trio
 import tauraft
 from tauraft import errors
 from tauraft.commands import Ack, CheckHold, Enqueue, Put
-from tauraft.engine.bridge import InFlightWork, SignalState, Work
+from tauraft.engine.bridge import SignalState, Work
+from tauraft.engine.bridge.in_flight import InFlightWork
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.handle import Holder

@@ -8,7 +8,8 @@ import trio
 
 from tauraft.client.links.connector import Connector, StreamDialer
 from tauraft.client.watch import Subscription, WatchRequest, decode_arrived
-from tauraft.engine.bridge import Completions, Feed
+from tauraft.engine.bridge import Feed
+from tauraft.engine.bridge.calls import Completions
 from tauraft.handle import Frame, State
 from tauraft.protocol import Hello, LeaderIs
 from tauraft.simulator.world import NAMESPACE, SimulatedClient

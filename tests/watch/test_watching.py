@@ -15,7 +15,8 @@ import trio.testing
 
 from tauraft import errors
 from tauraft.client.watch import WINDOW_BYTES, Subscription, Subscriptions, watch_request
-from tauraft.engine.bridge import Completions, Feed
+from tauraft.engine.bridge import Feed
+from tauraft.engine.bridge.calls import Completions
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller

@@ -14,7 +14,8 @@ from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
-from tauraft.engine.bridge import Pending, SignalState
+from tauraft.engine.bridge import SignalState
+from tauraft.engine.bridge.calls import Pending
 from tauraft.engine.processes import job_process
 from tauraft.facade import version_checks
 from tauraft.facade.caller_core import (

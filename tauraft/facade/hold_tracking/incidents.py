@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from tauraft.client.causes import Cause, explain_outage, explain_stalls
 from tauraft.client.session import Session, State
-from tauraft.engine.bridge import has_ended
+from tauraft.engine.bridge.scopes import has_ended
 from tauraft.engine.stalls import Stall
 from tauraft.errors import TauraftError
 from tauraft.fsm.packing import unpack_bytes

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import trio
 
-from tauraft.engine.bridge import TrioMailbox
+from tauraft.engine.bridge.calls import TrioMailbox
 from tauraft.engine.engine import Engine
 from tauraft.errors import Shutdown, TauraftError
 from tauraft.facade.cluster import AsyncClient

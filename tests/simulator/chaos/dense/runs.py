@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import trio
 
-from tauraft.engine.bridge import TrioMailbox, Waiter
+from tauraft.engine.bridge.calls import TrioMailbox, Waiter
 from tauraft.facade.cluster import AsyncClient
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
