@@ -69,13 +69,14 @@ def _interrupted_at_end(cluster: Cluster | Client, interrupt: Callable[[], objec
 
 def _cluster_object(target: Target, label: str, node_options: dict[str, Any]) -> Cluster | Client:
     from tauraft import config
+    from tauraft.config.sources import is_set_outside
     from tauraft.errors import DataDirectoryError
     from tauraft.facade._blocking.cluster import Client, Cluster
     from tauraft.node.reach import refuse_to_hide
     from tauraft.storage.data_dir import is_held
 
     namespace = target.required_namespace()
-    common = target.keys() | ({} if config.is_set_outside("label") else {"label": label})
+    common = target.keys() | ({} if is_set_outside("label") else {"label": label})
     if target.addresses:
         if any(node_options.values()):
             raise click.UsageError("--address makes this process a client, so it cannot have the options of a node")
@@ -83,8 +84,8 @@ def _cluster_object(target: Target, label: str, node_options: dict[str, Any]) ->
     # Options that were not given are read from the environment and tauraft.toml.
     options = {name: value for name, value in {**node_options, "data_dir": target.data_dir}.items() if value}
     directory = data_directory_of(target)
-    wants_node = options or any(map(config.is_set_outside, ("listen", "peers", "discovery", "expect")))
-    if config.is_set_outside("addresses") and not wants_node and not os.path.isdir(directory):
+    wants_node = options or any(map(is_set_outside, ("listen", "peers", "discovery", "expect")))
+    if is_set_outside("addresses") and not wants_node and not os.path.isdir(directory):
         return Client(namespace, **common)
     if is_held(directory) and not any(node_options.values()):
         try:

@@ -15,7 +15,7 @@ from click import BadParameter
 
 from tauraft import Client, Cluster, InvalidNamespace, InvalidOption
 from tauraft.cli import Seconds, Target
-from tauraft.config import is_set_outside
+from tauraft.config.sources import is_set_outside
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
 from tauraft.util.addresses import normal
 from tauraft.util.user_input import boolean, clean, decode, listed, meant, seconds, whole

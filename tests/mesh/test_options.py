@@ -10,6 +10,7 @@ import pytest
 
 import tauraft
 from tauraft import config
+from tauraft.config import parsers
 from tauraft.errors import InvalidOption
 from tauraft.util.addresses import as_seen, meant_peer_id, reachable, split_address
 
@@ -40,13 +41,13 @@ def test_without_py_libp2p_the_options_name_the_extra(kind: str, options: dict[s
     ],
 )
 def test_options_that_contradict_each_other_are_refused(options: dict[str, Any], message: str, monkeypatch) -> None:
-    monkeypatch.setattr(config, "_require_libp2p", lambda where: None)
+    monkeypatch.setattr(parsers, "_require_libp2p", lambda where: None)
     with pytest.raises(InvalidOption, match=message):
         config.cluster_options("/raft/app", options)
 
 
 def test_a_client_uses_either_a_host_or_a_data_directory(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(config, "_require_libp2p", lambda where: None)
+    monkeypatch.setattr(parsers, "_require_libp2p", lambda where: None)
     with pytest.raises(InvalidOption, match="data_dir= and host= cannot be used together"):
         config.client_options("/raft/app", {"host": HOST, "data_dir": tmp_path})
 
@@ -78,7 +79,7 @@ CID = "bafzbeie5745rpv2m6tjyuugywy4d5ewrqgqqhfnf445he3omzpjbx5xqxe"  # the same 
 )
 @pytest.mark.parametrize("suffix", [f"/p2p/{PEER_ID}", f"/p2p/{CID}", f"/ipfs/{PEER_ID}"])
 def test_a_client_on_a_host_accepts_the_addresses_of_libp2p_programs(place: str, suffix: str, monkeypatch) -> None:
-    monkeypatch.setattr(config, "_require_libp2p", lambda where: None)
+    monkeypatch.setattr(parsers, "_require_libp2p", lambda where: None)
     options = config.client_options("/raft/app", {"host": HOST, "addresses": [place + suffix]})
     assert options.addresses == (f"{place}/p2p/{PEER_ID}",)
 
@@ -93,7 +94,7 @@ def test_a_client_on_a_host_accepts_the_addresses_of_libp2p_programs(place: str,
     ],
 )
 def test_an_address_that_cannot_be_dialled_is_refused(options: dict[str, Any], message: str, monkeypatch) -> None:
-    monkeypatch.setattr(config, "_require_libp2p", lambda where: None)
+    monkeypatch.setattr(parsers, "_require_libp2p", lambda where: None)
     with pytest.raises(InvalidOption, match=message):
         config.client_options("/raft/app", options)
 

@@ -81,7 +81,7 @@ def up(target: Target, /, namespace_argument: str | None, plugins: tuple[str, ..
     gc.set_threshold(200_000)
     with ended_by_signals():
         import tauraft
-        from tauraft.config import is_set_outside
+        from tauraft.config.sources import is_set_outside
         from tauraft.engine.memory import return_free_memory
 
         options |= {"data_dir": target.data_dir, "key_file": target.key_file, "plugins": loaded(plugins)}
