@@ -12,13 +12,14 @@ from hashlib import blake2b, sha256
 from typing import Any, cast
 
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing, Shutdown
-from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands, why_not_both
+from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands
 from tauraft.fsm.codecs.codec import CodecError, limit_elements, message_codec, message_schema, unpack_bytes
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.declarations.attributes import declared_indexes, watch_assignments
 from tauraft.fsm.declarations.compatibility import Incompatible
 from tauraft.fsm.declarations.flaws import flaws_of
 from tauraft.fsm.declarations.hints import BUNDLED_MODULES
+from tauraft.fsm.declarations.new_class import why_not_both
 from tauraft.fsm.declarations.options import FsmOptions, MessageOptions
 from tauraft.fsm.declarations.shapes import shape, view_name
 from tauraft.fsm.history import KeepsHistory
