@@ -14,6 +14,7 @@ from tauraft.console.blocks import (
     Block,
     Cell,
     Facts,
+    FoldedGrid,
     Form,
     Grid,
     Heading,
@@ -25,7 +26,7 @@ from tauraft.console.blocks import (
     Tone,
 )
 from tauraft.console.page import Change, ConsolePage, View
-from tauraft.console.quota_blocks import FoldedGrid, quota_blocks
+from tauraft.console.quota_blocks import quota_blocks
 from tauraft.errors import TauraftError
 from tauraft.types import Examination, Member, Status, TableInfo
 

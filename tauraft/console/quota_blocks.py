@@ -5,19 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from tauraft.console.blocks import Block, Cell, Facts, Grid, Heading, Link
-from tauraft.records import dataclass
+from tauraft.console.blocks import Block, Cell, Facts, FoldedGrid, Grid, Heading, Link
 from tauraft.types import Quota, TableUsage
 
 MOST_TABLES: Final = 10
 _COLUMNS: Final = ("plugin", "largest tables", "rows", "size, KiB")
-
-
-@dataclass(frozen=True, slots=True)
-class FoldedGrid(Grid):  # not in ``blocks``, which a running 0.8.0 may have loaded without it
-    """A table that stays hidden until the visitor clicks its ``title``. Only the console's own pages use it."""
-
-    title: str = ""
 
 
 def quota_blocks(quota: Quota, own_plugins: Collection[str]) -> Sequence[Block]:

@@ -24,7 +24,6 @@ from contextlib import suppress
 from typing import Protocol
 from zlib import crc32
 
-from tauraft.util.host_faults import is_transient as is_transient  # the modules of 0.8.0 import it from here
 from tauraft.util.system import O_NOFOLLOW, fcntl, set_mode
 
 SECTOR_BYTES = 512

@@ -22,8 +22,7 @@ from tauraft.fsm.codecs.payloads import encode_answer
 from tauraft.fsm.declarations.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.declarations.migrations import DeclaredMigration
 from tauraft.records import loads_old_pickles
-from tauraft.server.state_machine import NotYet, describe_rows, migrations_from
-from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
+from tauraft.server.state_machine import NotYet, RefusedTimer, describe_rows, migrations_from
 from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120

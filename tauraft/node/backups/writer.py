@@ -397,9 +397,8 @@ class BackupWriter:
     async def _snapshot(self, *, is_final: bool) -> SnapshotReader | MemorySnapshot:
         replica = self._replica
         try:
-            # A snapshot on disk would keep the next start from recording the history that could not be written. The
-            # recorder of 0.8.0, which a running process may have loaded, lacks the attribute.
-            if is_final and getattr(replica.recorder, "needs_replay", False):
+            # A snapshot on disk would keep the next start from recording the history that could not be written.
+            if is_final and replica.recorder.needs_replay:
                 return await replica.compaction.take_in_memory()
             if is_final:  # the replica's tasks have ended
                 return replica.snapshots.open(await replica.snapshots.take(replica.machine, lambda: True))

@@ -26,8 +26,7 @@ from tauraft.server.replica.snapshots.mover import SnapshotMover
 from tauraft.server.replica.stored_log import StoredLog, has_membership_change, last_membership
 from tauraft.server.sql.history import HistoryFiles, seal_lines
 from tauraft.server.sql.recorder import MAX_MEMORY_BYTES, Recorder
-from tauraft.server.state_machine import Machine, PluginErrors
-from tauraft.server.state_machine.handlers.refused_timers import RefusedTimers
+from tauraft.server.state_machine import Machine, PluginErrors, RefusedTimers
 from tauraft.storage.file_system import RealFileSystem
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord

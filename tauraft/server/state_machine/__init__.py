@@ -23,6 +23,7 @@ from tauraft.server.state_machine.floors import BLIND_STEP, Floor, choose_floor
 from tauraft.server.state_machine.handlers.interpreter import has_spare_stack
 from tauraft.server.state_machine.handlers.monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.server.state_machine.handlers.plugin_errors import Explanations, PluginErrors, explain
+from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer, RefusedTimers
 from tauraft.server.state_machine.handlers.timer_units import TimerUnits
 from tauraft.server.state_machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
 from tauraft.server.state_machine.quota import reserve_bytes
@@ -54,11 +55,12 @@ __all__ = [
     "ABANDONED", "AGAIN_NS", "AT_ONCE", "AWAITED", "BETWEEN_PORTIONS_NS", "BETWEEN_WAITS_NS", "BLIND_STEP", "Batch",
     "BatchError", "ChangeLog", "Difference", "EditedRegistry", "Explanations", "Floor", "Handler", "HandlerMonitor",
     "ImageReader", "Item", "DigestVote", "LenientRegistry", "MAX_FIRED_PER_ENTRY", "Machine", "MemoryRow", "Migration",
-    "NotYet", "Outcome", "PluginErrors", "PreparedState", "REVISIONS", "Receipt", "RecoveryMachine", "Registry",
-    "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent", "StoredState", "TimerUnits", "Trial",
-    "TrialState", "Trials", "UnopenedSessions", "Verdict", "beyond_schema", "certain_session_ids", "choose_floor",
-    "decode_batch", "decode_fields", "describe_rows", "encode_batch", "encode_fields", "explain", "handler_that_raised",
-    "has_fewer_rows", "has_spare_stack", "has_unnoticed_edits", "hash_rows", "is_digest", "judge", "load_plugins", "may_pass_later",
-    "may_replace", "migrations_from", "pack_item", "read_header", "receipts_in", "redeclare", "registry_of",
-    "reserve_bytes", "unpack_items", "unpack_parts", "weigh_value",
+    "NotYet", "Outcome", "PluginErrors", "PreparedState", "REVISIONS", "Receipt", "RecoveryMachine", "RefusedTimer",
+    "RefusedTimers", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
+    "StoredState", "TimerUnits", "Trial", "TrialState", "Trials", "UnopenedSessions", "Verdict", "beyond_schema",
+    "certain_session_ids", "choose_floor", "decode_batch", "decode_fields", "describe_rows", "encode_batch",
+    "encode_fields", "explain", "handler_that_raised", "has_fewer_rows", "has_spare_stack", "has_unnoticed_edits",
+    "hash_rows", "is_digest", "judge", "load_plugins", "may_pass_later", "may_replace", "migrations_from", "pack_item",
+    "read_header", "receipts_in", "redeclare", "registry_of", "reserve_bytes", "unpack_items", "unpack_parts",
+    "weigh_value",
 ]  # fmt: skip
