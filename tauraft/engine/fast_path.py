@@ -1,8 +1,8 @@
 """A fast path in the engine's event loop, which handles socket data and callers' requests without waking a trio task.
 
 Waking a task for a message takes one iteration of trio's loop, which costs as much as handling most messages. So while
-trio has nothing to run, this fast path (the *lane*) polls both its own file descriptors and trio's. An event on one of
-the lane's descriptors is handled by a direct call. As soon as trio has something to do, trio continues as usual.
+trio has nothing to run, this fast path polls both its own file descriptors and trio's. An event on one of
+the fast path's descriptors is handled by a direct call. As soon as trio has something to do, trio continues as usual.
 
 - A callback is short and never waits. It leaves longer work to a task, which it wakes.
 - Callbacks run on the loop's thread between tasks, so ``trio.lowlevel.current_task`` does not work in them.
@@ -11,18 +11,18 @@ the lane's descriptors is handled by a direct call. As soon as trio has somethin
 
 trio has a public hook for this (``Instrument.before_io_wait``), but does not expose its epoll descriptor, its run queue
 or its next deadline. ``begin`` reads these from trio's internals. If they are missing, or the system has no epoll,
-there is no lane and tasks do the same work. The simulator has no lane either, so the lane's failure cases are tested in
+there is no fast path and tasks do the same work. The simulator has none either, so its failure cases are tested in
 tests/engine/test_fast_path.py.
 """
 
 from __future__ import annotations
 
 import select
-import threading  # noqa: TID251 - the lane is stored per thread
+import threading  # noqa: TID251 - the fast path is stored per thread
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
-from time import monotonic  # noqa: TID251 - only a loop that uses the real clock has a lane
+from time import monotonic  # noqa: TID251 - only a loop that uses the real clock has a fast path
 from typing import Any, Final
 
 import trio
@@ -35,31 +35,31 @@ LONGEST_WAIT_S: Final = 86_400.0
 _here = threading.local()
 
 
-def lane_here() -> Lane | None:
-    """Return the ``Lane`` of the trio loop that runs in this thread, or None if it has none."""
-    return getattr(_here, "lane", None)
+def fast_path_here() -> FastPath | None:
+    """Return the ``FastPath`` of the trio loop that runs in this thread, or None if it has none."""
+    return getattr(_here, "fast_path", None)
 
 
-def begin() -> Lane | None:
-    """Install a ``Lane`` in the running trio loop and return it, or return None if that is not supported.
+def begin() -> FastPath | None:
+    """Install a ``FastPath`` in the running trio loop and return it, or return None if that is not supported.
 
-    The loop must not have a lane yet. Call ``Lane.end`` to remove it.
+    The loop must not have a fast path yet. Call ``FastPath.end`` to remove it.
     """
     try:
         from trio._core._run import GLOBAL_RUN_CONTEXT
 
         runner = GLOBAL_RUN_CONTEXT.runner
         manager = runner.io_manager
-        lane = Lane(manager._epoll.fileno(), manager.force_wakeup, runner.runq, runner.deadlines.next_deadline)
+        fast_path = FastPath(manager._epoll.fileno(), manager.force_wakeup, runner.runq, runner.deadlines.next_deadline)
     except (ImportError, AttributeError) as error:
         _log.debug("the engine's fast path is unavailable, so each message is handled by a task: %s", error)
         return None
-    trio.lowlevel.add_instrument(lane)
-    _here.lane = lane
-    return lane
+    trio.lowlevel.add_instrument(fast_path)
+    _here.fast_path = fast_path
+    return fast_path
 
 
-class Lane(trio.abc.Instrument):
+class FastPath(trio.abc.Instrument):
     """Polls file descriptors while trio's loop is idle, and runs their callbacks directly.
 
     This is faster than waking a trio task to read from each descriptor.
@@ -86,7 +86,7 @@ class Lane(trio.abc.Instrument):
         self._trio_ahead_s = trio.current_time() - monotonic()
 
     def end(self) -> None:
-        _here.lane = None
+        _here.fast_path = None
         trio.lowlevel.remove_instrument(self)
         self._epoll.close()
 
@@ -193,5 +193,5 @@ class Lane(trio.abc.Instrument):
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
-        except Exception:  # if the exception escaped, trio would disable the whole lane
+        except Exception:  # if the exception escaped, trio would disable the whole fast path
             _log.exception("a callback in the engine's loop failed")

@@ -25,7 +25,7 @@ from typing import Final
 
 import trio
 
-from tauraft.engine.fast_path import lane_here
+from tauraft.engine.fast_path import fast_path_here
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import LimitReached, PeerUnreachable
@@ -178,7 +178,7 @@ async def until_ready(wait: Callable[[int], Awaitable[None]], sock: socket.socke
 def close_socket(sock: socket.socket) -> None:
     """Close ``sock`` and wake the tasks that wait for it. This function is idempotent."""
     if sock.fileno() != -1:
-        if (lane := lane_here()) is not None:
-            lane.closing(sock.fileno())
+        if (fast_path := fast_path_here()) is not None:
+            fast_path.closing(sock.fileno())
         trio.lowlevel.notify_closing(sock.fileno())
         sock.close()

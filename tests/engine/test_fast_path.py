@@ -1,6 +1,6 @@
-"""Tests the lane (the engine's fast path for I/O) alongside trio's tasks, with real file descriptors.
+"""Tests the engine's fast path for I/O alongside trio's tasks, with real file descriptors.
 
-Neither the lane nor trio may starve the other or miss an event.
+Neither the fast path nor trio may starve the other or miss an event.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.engine import fast_path as lanes
+from tauraft.engine import fast_path as fast_path_module
 from tauraft.engine.engine import SystemClock
-from tauraft.engine.fast_path import Lane
+from tauraft.engine.fast_path import FastPath
 from tauraft.server.replica.turn_loop import TurnLoop
 from tauraft.transport.sockets import close_socket
 from tests.async_tests import async_fixture
@@ -31,15 +31,15 @@ pytestmark = [
 
 
 @async_fixture
-async def lane() -> AsyncIterator[Lane]:
-    lane = lanes.begin()
-    assert lane is not None, "this trio is not known: see tauraft/engine/fast_path.py"
+async def fast_path() -> AsyncIterator[FastPath]:
+    fast_path = fast_path_module.begin()
+    assert fast_path is not None, "this trio is not known: see tauraft/engine/fast_path.py"
     try:
         with trio.fail_after(20):
-            yield lane
+            yield fast_path
     finally:
-        lane.end()
-    assert lanes.lane_here() is None
+        fast_path.end()
+    assert fast_path_module.fast_path_here() is None
 
 
 @contextmanager
@@ -50,8 +50,8 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield near, far
 
 
-async def test_the_lane_handles_messages_with_few_trio_loop_iterations(lane: Lane) -> None:
-    """Each of 100 messages triggers the next one. The lane handles them with hardly any iterations of trio's loop."""
+async def test_the_fast_path_handles_messages_with_few_trio_loop_iterations(fast_path: FastPath) -> None:
+    """Each of 100 messages triggers the next one. The fast path handles them with hardly any iterations of trio's loop."""
     passes = 0
 
     class Passes(trio.abc.Instrument):
@@ -72,12 +72,12 @@ async def test_the_lane_handles_messages_with_few_trio_loop_iterations(lane: Lan
 
         trio.lowlevel.add_instrument(Passes())
         far.send(b"x")
-        await lane.watch(near.fileno(), take)
+        await fast_path.watch(near.fileno(), take)
         assert left == 0
         assert passes < 10
 
 
-async def test_a_lane_callback_wakes_tasks_promptly_and_trio_deadlines_still_fire(lane: Lane) -> None:
+async def test_a_fast_path_callback_wakes_tasks_promptly_and_trio_deadlines_still_fire(fast_path: FastPath) -> None:
     with pair() as (near, far):
         woken = trio.Event()
 
@@ -87,7 +87,7 @@ async def test_a_lane_callback_wakes_tasks_promptly_and_trio_deadlines_still_fir
             return False
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lane.watch, near.fileno(), take)
+            nursery.start_soon(fast_path.watch, near.fileno(), take)
             began = trio.current_time()
             await trio.sleep(0.05)
             assert 0.05 <= trio.current_time() - began < 2
@@ -97,7 +97,7 @@ async def test_a_lane_callback_wakes_tasks_promptly_and_trio_deadlines_still_fir
             nursery.cancel_scope.cancel()
 
 
-async def test_a_deadline_that_a_call_brings_forward_is_kept(lane: Lane) -> None:
+async def test_a_deadline_that_a_call_brings_forward_is_kept(fast_path: FastPath) -> None:
     with pair() as (near, far):
         scope = trio.CancelScope()
 
@@ -107,14 +107,14 @@ async def test_a_deadline_that_a_call_brings_forward_is_kept(lane: Lane) -> None
             return False
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lane.watch, near.fileno(), take)
+            nursery.start_soon(fast_path.watch, near.fileno(), take)
             threading.Timer(0.1, far.send, [b"x"]).start()
             with scope:
                 await trio.sleep_forever()
             nursery.cancel_scope.cancel()
 
 
-async def test_a_flooded_descriptor_does_not_starve_tasks_timers_threads_or_sockets(lane: Lane) -> None:
+async def test_a_flooded_descriptor_does_not_starve_tasks_timers_threads_or_sockets(fast_path: FastPath) -> None:
     with pair() as (near, _), pair() as (quiet, its_end):
         near.close()
         with socket.socket() as always:
@@ -128,8 +128,8 @@ async def test_a_flooded_descriptor_does_not_starve_tasks_timers_threads_or_sock
 
             async with trio.open_nursery() as nursery:
                 # An unconnected socket is always readable.
-                nursery.start_soon(lane.watch, always.fileno(), lambda: False)
-                nursery.start_soon(lane.watch, quiet.fileno(), hear)
+                nursery.start_soon(fast_path.watch, always.fileno(), lambda: False)
+                nursery.start_soon(fast_path.watch, quiet.fileno(), hear)
                 await trio.sleep(0.01)
                 its_end.send(b"x")
                 await heard.wait()
@@ -139,7 +139,7 @@ async def test_a_flooded_descriptor_does_not_starve_tasks_timers_threads_or_sock
                 nursery.cancel_scope.cancel()
 
 
-async def test_busy_tasks_do_not_starve_the_lane(lane: Lane) -> None:
+async def test_busy_tasks_do_not_starve_the_fast_path(fast_path: FastPath) -> None:
     with pair() as (near, far):
         heard = trio.Event()
 
@@ -154,52 +154,52 @@ async def test_busy_tasks_do_not_starve_the_lane(lane: Lane) -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(spin)
-            nursery.start_soon(lane.watch, near.fileno(), take)
+            nursery.start_soon(fast_path.watch, near.fileno(), take)
             far.send(b"x")
 
 
-async def test_a_callback_exception_is_raised_by_watch_or_logged_and_the_lane_continues(
-    lane: Lane, caplog: pytest.LogCaptureFixture
+async def test_a_callback_exception_is_raised_by_watch_or_logged_and_the_fast_path_continues(
+    fast_path: FastPath, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pair() as (near, far), pair() as (other, its_end):
         far.send(b"x")
         its_end.send(b"x")
         with pytest.raises(ZeroDivisionError):
-            await lane.watch(near.fileno(), lambda: 1 // 0 > 0)
-        lane.soon(lambda: 1 // 0)
-        await lane.watch(other.fileno(), lambda: bool(other.recv(10)))
+            await fast_path.watch(near.fileno(), lambda: 1 // 0 > 0)
+        fast_path.soon(lambda: 1 // 0)
+        await fast_path.watch(other.fileno(), lambda: bool(other.recv(10)))
     assert "a callback in the engine's loop failed" in caplog.text
 
 
-async def test_closing_a_socket_ends_its_watch_and_frees_its_descriptor(lane: Lane) -> None:
+async def test_closing_a_socket_ends_its_watch_and_frees_its_descriptor(fast_path: FastPath) -> None:
     near, far = socket.socketpair()
     number = near.fileno()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lane.watch, number, lambda: False)
+        nursery.start_soon(fast_path.watch, number, lambda: False)
         await trio.sleep(0.01)
         close_socket(near)
     with pair() as (again, its_end):
         assert number in (again.fileno(), its_end.fileno())
         its_end.send(b"x")
-        await lane.watch(again.fileno(), lambda: bool(again.recv(10)))
+        await fast_path.watch(again.fileno(), lambda: bool(again.recv(10)))
     far.close()
 
 
-async def test_a_descriptor_can_be_watched_again_after_a_cancelled_watch(lane: Lane) -> None:
+async def test_a_descriptor_can_be_watched_again_after_a_cancelled_watch(fast_path: FastPath) -> None:
     with pair() as (near, far):
         with trio.move_on_after(0.01):
-            await lane.watch(near.fileno(), lambda: False)
+            await fast_path.watch(near.fileno(), lambda: False)
         far.send(b"x")
-        await lane.watch(near.fileno(), lambda: bool(near.recv(10)))
+        await fast_path.watch(near.fileno(), lambda: bool(near.recv(10)))
 
 
-async def test_soon_callbacks_run_after_ready_tasks_and_can_schedule_more(lane: Lane) -> None:
+async def test_soon_callbacks_run_after_ready_tasks_and_can_schedule_more(fast_path: FastPath) -> None:
     order: list[str] = []
     done = trio.Event()
 
     def first() -> None:
         order.append("first")
-        lane.soon(second)
+        fast_path.soon(second)
 
     def second() -> None:
         order.append("second")
@@ -209,47 +209,49 @@ async def test_soon_callbacks_run_after_ready_tasks_and_can_schedule_more(lane: 
         order.append("task")
 
     async with trio.open_nursery() as nursery:
-        lane.soon(first)
+        fast_path.soon(first)
         nursery.start_soon(task)
     await done.wait()
     assert order == ["task", "first", "second"]
 
 
-async def test_an_idle_loop_sleeps(lane: Lane) -> None:
+async def test_an_idle_loop_sleeps(fast_path: FastPath) -> None:
     with pair() as (near, _):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lane.watch, near.fileno(), lambda: False)
+            nursery.start_soon(fast_path.watch, near.fileno(), lambda: False)
             before = time.thread_time()
             await trio.sleep(0.5)
             assert time.thread_time() - before < 0.1
             nursery.cancel_scope.cancel()
 
 
-async def test_the_lane_is_disabled_if_trio_lacks_the_expected_internals(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_fast_path_is_disabled_if_trio_lacks_the_expected_internals(monkeypatch: pytest.MonkeyPatch) -> None:
     from trio._core._io_epoll import EpollIOManager
 
     monkeypatch.delattr(EpollIOManager, "force_wakeup")
-    assert lanes.begin() is None
+    assert fast_path_module.begin() is None
     monkeypatch.undo()
 
 
 @pytest.mark.parametrize("beside", ["nothing", "a busy task", "a busy socket"])
-async def test_timers_run_in_their_order_and_not_early(lane: Lane, beside: str) -> None:
+async def test_timers_run_in_their_order_and_not_early(fast_path: FastPath, beside: str) -> None:
     began, ran, ended = time.monotonic(), [], trio.Event()
     for seconds in (0.2, 0.0, 0.1):
-        lane.after(began + seconds - time.monotonic(), lambda seconds=seconds: ran.append((seconds, time.monotonic())))
-    lane.after(0.2, ended.set)
+        fast_path.after(
+            began + seconds - time.monotonic(), lambda seconds=seconds: ran.append((seconds, time.monotonic()))
+        )
+    fast_path.after(0.2, ended.set)
     with pair() as (near, far):
         if beside == "a busy socket":
             far.send(b"never read")
-            await lane.watch(near.fileno(), ended.is_set)
+            await fast_path.watch(near.fileno(), ended.is_set)
         while beside == "a busy task" and not ended.is_set():
             await trio.lowlevel.checkpoint()
         await ended.wait()
     assert [seconds for seconds, at in ran if at >= began + seconds] == [0.0, 0.1, 0.2]
 
 
-async def test_the_turn_loop_fires_at_a_near_deadline_even_after_it_is_moved(lane: Lane) -> None:
+async def test_the_turn_loop_fires_at_a_near_deadline_even_after_it_is_moved(fast_path: FastPath) -> None:
     far_ns = deadline_ns = time.monotonic_ns() + 3600 * 10**9
     reached = trio.Event()
 
@@ -272,23 +274,23 @@ async def test_the_turn_loop_fires_at_a_near_deadline_even_after_it_is_moved(lan
         nursery.cancel_scope.cancel()
 
 
-async def test_a_task_woken_repeatedly_by_the_lane_does_not_starve_sockets(lane: Lane) -> None:
+async def test_a_task_woken_repeatedly_by_the_fast_path_does_not_starve_sockets(fast_path: FastPath) -> None:
     looks = []
     with pair() as (near, far):
         far.send(b"never read")
-        lane.add(near.fileno(), lambda: looks.append(1))
+        fast_path.add(near.fileno(), lambda: looks.append(1))
         for _ in range(20):
             woken = trio.Event()
-            lane.soon(woken.set)
+            fast_path.soon(woken.set)
             await woken.wait()
-        lane.closing(near.fileno())
+        fast_path.closing(near.fileno())
     assert len(looks) >= 20
 
 
 async def test_an_urgent_descriptor_is_handled_once_and_ahead_of_a_backlog(
-    lane: Lane, monkeypatch: pytest.MonkeyPatch
+    fast_path: FastPath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lanes, "EVENTS_AT_ONCE", 4)
+    monkeypatch.setattr(fast_path_module, "EVENTS_AT_ONCE", 4)
     handled: list[socket.socket] = []
 
     def take(sock: socket.socket) -> bool:
@@ -302,7 +304,7 @@ async def test_an_urgent_descriptor_is_handled_once_and_ahead_of_a_backlog(
             async with trio.open_nursery() as nursery:
                 for near, _ in pairs:
                     nursery.start_soon(
-                        partial(lane.watch, near.fileno(), partial(take, near), is_urgent=near is urgent)
+                        partial(fast_path.watch, near.fileno(), partial(take, near), is_urgent=near is urgent)
                     )
                 await trio.testing.wait_all_tasks_blocked()
                 for _, far in pairs:

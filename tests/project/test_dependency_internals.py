@@ -19,7 +19,7 @@ import trio.testing
 from sortedcontainers import SortedDict
 
 from tauraft.engine.engine import Engine, SystemClock
-from tauraft.engine.fast_path import lane_here
+from tauraft.engine.fast_path import fast_path_here
 from tauraft.fsm.tables import uncollected
 from tauraft.testing import AsyncMemoryCluster, SimulatedCluster, running_code
 from tests.project.fresh_process import in_fresh_process
@@ -27,26 +27,26 @@ from tests.project.fresh_process import in_fresh_process
 pytestmark = pytest.mark.dependency_internals
 
 
-@pytest.mark.skipif(not hasattr(os, "eventfd"), reason="the lane needs epoll")
-def test_the_engine_uses_the_lane() -> None:
-    engine, lanes = Engine(SystemClock()), SimpleQueue[object]()
+@pytest.mark.skipif(not hasattr(os, "eventfd"), reason="the fast path needs epoll")
+def test_the_engine_uses_the_fast_path() -> None:
+    engine, fast_paths = Engine(SystemClock()), SimpleQueue[object]()
     engine.start()
     try:
-        engine.post(lambda _: lanes.put(lane_here()), None)
-        assert lanes.get(timeout=30) is not None
+        engine.post(lambda _: fast_paths.put(fast_path_here()), None)
+        assert fast_paths.get(timeout=30) is not None
     finally:
         engine.stop()
 
 
 @pytest.mark.slow
-def test_two_members_replicate_without_the_lane(tmp_path: Path) -> None:
+def test_two_members_replicate_without_the_fast_path(tmp_path: Path) -> None:
     code = f"""
 import os
 from concurrent.futures import ThreadPoolExecutor
 import tauraft
 from tauraft.engine import fast_path
 
-fast_path.begin = lambda: print("no lane")
+fast_path.begin = lambda: print("no fast path")
 os.chdir({str(tmp_path)!r})
 os.environ["TAURAFT_STATE_DIR"] = os.getcwd()
 one, other = (tauraft.Cluster("/raft/test", data_dir=name, expect=2, preset="local") for name in "ab")
@@ -54,7 +54,7 @@ list(ThreadPoolExecutor().map(lambda member: member.start(30), (one, other)))
 one.kv.put("greeting", b"hello")
 print(other.get("greeting"))
 """
-    assert in_fresh_process(code).splitlines()[-2:] == ["no lane", "b'hello'"]
+    assert in_fresh_process(code).splitlines()[-2:] == ["no fast path", "b'hello'"]
 
 
 def test_a_simulated_cluster_warns_and_fails_over_without_the_scheduler_of_trio(

@@ -20,12 +20,12 @@ MEASURED_CALLS = 35
 @pytest.mark.dependency_internals
 def test_a_round_trip_stays_within_its_function_call_budget() -> None:
     async def story() -> int:
-        lane = begin()
+        fast_path = begin()
         try:
             return await count()
         finally:
-            if lane is not None:
-                lane.end()
+            if fast_path is not None:
+                fast_path.end()
 
     async def count() -> int:
         async with linked() as link, trio.open_nursery() as nursery:

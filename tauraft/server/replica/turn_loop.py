@@ -19,7 +19,7 @@ from typing import Final
 
 import trio
 
-from tauraft.engine.fast_path import Lane, lane_here
+from tauraft.engine.fast_path import FastPath, fast_path_here
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.clock import Clock
 
@@ -39,8 +39,8 @@ class TurnLoop:
         self._sleep: trio.CancelScope | None = None  # the sleep of ``run``, which ends at ``_sleeps_until_ns``
         self._sleeps_until_ns = clock.monotonic_ns()
         self._wakes_soon = False
-        self._lane: Lane | None = None
-        self._looks_at_ns = math.inf  # when the lane calls ``_look``
+        self._fast_path: FastPath | None = None
+        self._looks_at_ns = math.inf  # when the fast path calls ``_look``
 
     async def run(self) -> None:
         """Run a *turn* (one round of the replica's processing) at each deadline, until cancelled.
@@ -48,7 +48,7 @@ class TurnLoop:
         Other tasks also run turns, when they deliver input to the replica. If any turn fails, this method raises its
         exception.
         """
-        self._is_running, self._lane = True, lane_here()
+        self._is_running, self._fast_path = True, fast_path_here()
         try:
             while True:
                 if self._failure is not None:
@@ -123,11 +123,11 @@ class TurnLoop:
                 self.wake()
             return
         change_ns = deadline_ns - self._sleeps_until_ns
-        if change_ns < 0 and self._lane is not None and self._looks_at_ns == math.inf:
+        if change_ns < 0 and self._fast_path is not None and self._looks_at_ns == math.inf:
             left_ns = deadline_ns - self._clock.monotonic_ns()
             if 0 < left_ns <= SOON_NS:
                 self._looks_at_ns = deadline_ns
-                self._lane.after(left_ns / SECOND_NS, self._look)
+                self._fast_path.after(left_ns / SECOND_NS, self._look)
                 return
         if change_ns < 0 or (change_ns > WORTH_MOVING_NS and not self._wakes_soon):
             self._sleep.deadline += change_ns / SECOND_NS
