@@ -1,4 +1,6 @@
-"""The bundled plugins. They use the public hooks and modules, and the internal options of ``tauraft.fsm.declarations.options``.
+"""The bundled plugins.
+
+They use the public hooks and modules, and the internal options of ``tauraft.fsm.declarations.options``.
 
 Each primitive has a folder of the same name here and in ``primitives/tauraft_primitives``:
 

@@ -72,7 +72,10 @@ class Interfaces:
         self._shortages = ShortageLog(_log, "list this host's network interfaces")
 
     def ips(self) -> list[str]:
-        """Return the current addresses, or the previous ones during a shortage. The first call may raise ``OSError``."""
+        """Return the current addresses, or the previous ones during a shortage.
+
+        The first call may raise ``OSError``.
+        """
         if self._ips is None:
             self._ips = interface_ips()
         else:

@@ -7,7 +7,8 @@ A node needs all its plugins, so ``find_plugins`` fails if one of them cannot be
 console can work with a plugin missing, so they use ``call_each``, which keeps the failure of one plugin from affecting
 the others.
 
-``server.state_machine.registry`` checks that the state machines fit together, and ``hookspecs`` says when each hook is called.
+``server.state_machine.registry`` checks that the state machines fit together, and ``hookspecs`` says when each hook is
+called.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The messages with which an operator lists the cluster's sessions, and ends one of them (SAFETY 71).
 
-An operator sends them in a session, directly or through a gateway. ``server.state_machine.sessions.session_runner`` applies them.
+An operator sends them in a session, directly or through a gateway. ``server.state_machine.sessions.session_runner``
+applies them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Converts SQL result rows to an Arrow table, which any data frame library can read (``Rows.to_arrow``).
 
-The values arrive as Python objects (``tauraft.protocol.sql_values``), together with DuckDB's type name for each column. Scalar
-types map to fixed Arrow types, so that an empty result has the same schema as a full one. The types of lists, structs
-and maps are inferred from their values.
+The values arrive as Python objects (``tauraft.protocol.sql_values``), together with DuckDB's type name for each column.
+Scalar types map to fixed Arrow types, so that an empty result has the same schema as a full one. The types of lists,
+structs and maps are inferred from their values.
 
 pyarrow comes with the extra ``arrow``. Only this module imports it, and only when a table is requested. The
 client does the conversion, because importing pyarrow would cost each node 55 MB.

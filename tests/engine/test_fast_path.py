@@ -51,7 +51,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 async def test_the_fast_path_handles_messages_with_few_trio_loop_iterations(fast_path: FastPath) -> None:
-    """Each of 100 messages triggers the next one. The fast path handles them with hardly any iterations of trio's loop."""
+    """Each of 100 messages triggers the next one. The fast path handles them in very few iterations of trio's loop."""
     passes = 0
 
     class Passes(trio.abc.Instrument):

@@ -142,7 +142,8 @@ began.wait()
 
 def test_an_import_gives_up_on_a_thread_that_holds_the_modules_lock(late_module, monkeypatch):
     late_module.write_text(
-        "import pytest, tauraft.util.late_imports as late\nwith pytest.raises(TimeoutError) as raised: late.import_late(__name__)",
+        "import pytest, tauraft.util.late_imports as late\n"
+        "with pytest.raises(TimeoutError) as raised: late.import_late(__name__)",
         "utf-8",
     )
     monkeypatch.setattr(late_imports, "TIMEOUT_S", 0.05)

@@ -197,7 +197,10 @@ def test_a_command_imports_no_more_than_it_needs(
 @pytest.mark.slow
 def test_a_node_imports_no_commands_pages_or_checks(tmp_path: Path) -> None:
     """The code imports a plugin before pluggy, to check that the plugin's hooks are still marked as implementations."""
-    code = "import tauraft_plugins.kv as kv, tauraft.fsm.plugin_finder as finder; assert kv.KeyValue in finder.find_plugins().fsms"
+    code = (
+        "import tauraft_plugins.kv as kv, tauraft.fsm.plugin_finder as finder; "
+        "assert kv.KeyValue in finder.find_plugins().fsms"
+    )
     loaded = modules_after(code, tmp_path)
     assert not loaded & {"click", "tauraft.cli", "tauraft.console"}
 

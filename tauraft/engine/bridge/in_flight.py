@@ -96,7 +96,10 @@ class InFlightWork:
         return set(self._scopes.copy())
 
     def time_to_finish_s(self, shutdown_timeout_s: float) -> float:
-        """Return how long a close waits. A drain that all the work has outlasted counts for up to half of the timeout."""
+        """Return how long a close waits.
+
+        A drain that all the work has outlasted counts for up to half of the timeout.
+        """
         drained_s = self.drained_s if self.overdue and self.numbers() <= self.overdue else 0.0
         return max(shutdown_timeout_s - drained_s, shutdown_timeout_s / 2)
 

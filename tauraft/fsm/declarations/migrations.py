@@ -1,4 +1,7 @@
-"""The decorator with which a plugin declares how its rows reach its next version. ``server.state_machine.upgrades.successor`` runs them."""
+"""The decorator with which a plugin declares how its rows reach its next version.
+
+``server.state_machine.upgrades.successor`` runs the migrations.
+"""
 
 from __future__ import annotations
 

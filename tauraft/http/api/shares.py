@@ -2,7 +2,8 @@
 
 A name gets more of a resource only while it has less than three times what is still free. One busy name therefore stops
 at three quarters, and a second one at three quarters of the rest. Nothing is reserved in advance. The replicated limits
-are divided in ``server.state_machine.sessions.request_ledger`` and ``server.state_machine.sessions.delegation_runner`` (SAFETY 73).
+are divided in ``server.state_machine.sessions.request_ledger`` and ``server.state_machine.sessions.delegation_runner``
+(SAFETY 73).
 """
 
 from __future__ import annotations

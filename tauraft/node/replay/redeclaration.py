@@ -1,8 +1,8 @@
 """Lets the sole member of a cluster start with a plugin whose declarations were edited (SAFETY 100).
 
-``server.state_machine.replay.redeclaring`` decides whether the edit is safe. After a kill, the log has a *tail* of entries after the
-newest snapshot. If no third-party code has a part in them, they are applied first, which gives the state of a clean
-close.
+``server.state_machine.replay.redeclaring`` decides whether the edit is safe. After a kill, the log has a *tail* of
+entries after the newest snapshot. If no third-party code has a part in them, they are applied first, which gives the
+state of a clean close.
 
 The result is a snapshot beyond the end of the log, which appears atomically, so a crash leaves either declaration.
 """

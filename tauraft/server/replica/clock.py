@@ -17,8 +17,8 @@ voters' clocks showed in their heartbeat replies.
   resumes from suspension.
 - `now` never runs faster than the leader's clock, even to catch up. If the leader is paused for a minute, `now` stays
   almost a minute behind from then on. Catching up would cut short the locks that were granted after the pause.
-- While many timers are due, both timestamps are held back (``hold_back``, from ``server.state_machine.timers``). Afterwards `wall`
-  catches up, but `now` does not.
+- While many timers are due, both timestamps are held back (``hold_back``, from ``server.state_machine.timers``).
+  Afterwards `wall` catches up, but `now` does not.
 
 `wall` is used only for cron:
 

@@ -35,9 +35,9 @@ class LeaderSays:
     """The payload of a leader's heartbeat.
 
     Members detect divergence by comparing hashes (*digests*) of their states at certain log indexes (see
-    ``server.state_machine.divergence``). ``asked`` is the index for which the leader wants the member's digest, or 0 for the newest
-    digest. ``verdict`` is the latest index at which a majority agreed, or 0 if there is none yet. ``digest`` is the
-    value that the majority agreed on.
+    ``server.state_machine.divergence``). ``asked`` is the index for which the leader wants the member's digest, or 0
+    for the newest digest. ``verdict`` is the latest index at which a majority agreed, or 0 if there is none yet.
+    ``digest`` is the value that the majority agreed on.
     """
 
     round: int

@@ -1,7 +1,7 @@
 """Decides what a replica does when the log gives it other results than the log first had (SAFETY 99).
 
-The evidence comes from ``server.state_machine.replay.receipts``, from sessions that a replay has not opened, and from the node's
-saved digests. ``applying`` replaces the state. docs/internals/replays.md has the design.
+The evidence comes from ``server.state_machine.replay.receipts``, from sessions that a replay has not opened, and from
+the node's saved digests. ``applying`` replaces the state. docs/internals/replays.md has the design.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ class ActiveVersion:
 
 @dataclass(frozen=True, slots=True)
 class StoredSchema:
-    """The field names, defaults and enum members of a plugin's active version (``server.state_machine.upgrades.plugin_schemas``)."""
+    """The field names, defaults and enum members of a plugin's active version (``upgrades.plugin_schemas``)."""
 
     version: int
     schema: bytes
@@ -72,7 +72,7 @@ class MissedCall:
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """The progress of a plugin's upgrade to ``version``, during which the plugin is paused (``server.state_machine.upgrades.activation``).
+    """The progress of a plugin's upgrade to ``version``, during which the plugin is paused (``upgrades.activation``).
 
     ``done`` of ``total`` rows are converted. ``postponed`` is None until the conversion has ended or failed. From then
     on, it is the amount of postponed work that was left after the last portion.

@@ -8,7 +8,8 @@ Uses of ``asyncio``, ``anyio`` or ``trio`` have no blocking equivalent and are r
 
 Data never changes. ``references`` decides which string literals are code, and ``prose`` converts docstrings and comments.
 
-``python -m tauraft.util.twin --check`` verifies that tauraft's own twins are up to date, and ``--write`` regenerates them.
+``python -m tauraft.util.twin --check`` verifies that tauraft's own twins are up to date, and ``--write`` regenerates
+them.
 """
 
 from __future__ import annotations

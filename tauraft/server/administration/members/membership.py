@@ -380,8 +380,8 @@ def plan_departure(
     ``heirs`` are the learners that may get its vote. Those in ``last_resorts`` get it only if no other voter can lead.
     Voters in ``dead`` become learners if the others would have no working majority with them.
 
-    The change removes ``member``, unless it is a leader that no other voter could succeed. The change then only promotes
-    a learner, and the caller must transfer leadership and plan again.
+    The change removes ``member``, unless it is a leader that no other voter could succeed. The change then only
+    promotes a learner, and the caller must transfer leadership and plan again.
     """
     removal = Step(StepKind.REMOVE, member)
     if member not in membership.voters:

@@ -1,7 +1,7 @@
 """Drives a migration on the leader: decides when the next portion runs, and rehearses the switch (SAFETY 94).
 
-Only the times at which entries are proposed depend on the real clock. ``server.state_machine.upgrades.conversion`` applies the
-entries, and ``upgrades`` begins and abandons migrations.
+Only the times at which entries are proposed depend on the real clock. ``server.state_machine.upgrades.conversion``
+applies the entries, and ``upgrades`` begins and abandons migrations.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Adapts the cluster's quota to the members' memory. Evicts history and logs a warning when the state nears the quota.
 
 Every replica reports how much memory it has, and the leader derives the quota from those reports. ``Upkeep`` proposes
-the commands that this module returns, and ``server.state_machine.quota`` enforces the quota. See docs/internals/quota.md.
+the commands that this module returns, and ``server.state_machine.quota`` enforces the quota. See
+docs/internals/quota.md.
 """
 
 from __future__ import annotations

@@ -99,7 +99,8 @@ class Upgrades:
         """Return the next command that moves a plugin towards the last of ``versions``, or None if it has to wait.
 
         A plugin that is new to the cluster begins with its newest version. Otherwise every voter must pass a trial of
-        each version in turn. If one fails, a later version may take its place (``server.state_machine.upgrades.trials``).
+        each version in turn. If one fails, a later version may take its place
+        (``server.state_machine.upgrades.trials``).
         """
         machine, registry = self._machine, self._registry
         active, trial = machine.system.manifest.get(name), machine.system.trials.get(name)

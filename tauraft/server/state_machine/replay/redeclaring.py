@@ -79,7 +79,8 @@ def _redeclare(machine: Machine, fsm: FSM, stored: StoredSchema) -> bool:
     except Incompatible:
         if digest != active.digest:
             raise
-        tables.rollback()  # the cluster may already run this function, so it must load (``server.state_machine.replay.edited_indexes``)
+        # The cluster may already run this function, so it must load (``edited_indexes``).
+        tables.rollback()
     else:
         tables.commit()
     tables.writer = SYSTEM
