@@ -167,7 +167,8 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
                 "plan a short outage and restart them all together",
             )
     if len(releases) > 1:
-        which = "; ".join(f"{release} on {', '.join(names)}" for release, names in sorted(releases.items()))
+        oldest_first = sorted(releases, key=lambda release: [int(part) for part in re.findall(r"\d+", release)[:3]])
+        which = "; ".join(f"{release} on {', '.join(releases[release])}" for release in oldest_first)
         yield Finding(
             False,
             f"the members run different releases: {which}",

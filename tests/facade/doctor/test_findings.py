@@ -82,6 +82,7 @@ def test_a_healthy_cluster_has_no_findings() -> None:
         ([member("a"), member("b", stop_reserved_s=9.0), member("c")], "b is about to be stopped: it was reserved with `tauraft can-stop --reserve`", False),
         ([member("a", is_open=True), member("b"), member("c")], "a has no key, so anyone who can reach it may write and join the cluster", True),
         ([member("a", release="1.1"), member("b"), member("c")], "the members run different releases: 1.0 on b, c; 1.1 on a", False),
+        ([member("a", release="0.10.0"), member("b", release="0.9.0"), member("c")], "the members run different releases: 0.9.0 on b; 0.10.0 on a; 1.0 on c", False),
         ([member("a", warnings=["x"]), member("b", warnings=["x"]), member("c")], "a, b: x", False),
         ([member(name, warnings=["x"]) for name in "abc"], "x", False),
     ],
