@@ -8,7 +8,9 @@ would have expired, the member is restarted or resumed. At the end, the cluster 
 code is 1 if a lock was lost.
 
 Each round reports how many cores the clients and each running member used on average. If the sum is near the number of
-the machine's cores, the result shows the limit of the machine, and not that of the members.
+the machine's cores, the result shows the limit of the machine, and not that of the members. A round also says
+so if the clients have starved, which means that one of their processes was running, or waiting for a core, nearly all the
+time. Only Linux reports the waiting.
 """
 
 from __future__ import annotations
@@ -25,9 +27,10 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import cycle, islice
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any, Final
 
 import tauraft
@@ -36,6 +39,7 @@ NAMESPACE: Final = "/raft/crowd"
 CROWDS: Final = 4
 DOWN_S: Final = 11.0  # longer than a session's TTL
 SETTLE_S: Final = 4.0
+STARVED: Final = 0.9  # the fraction of a round for which a starved process is busy
 FAULTS: Final = ("kill-leader", "freeze-leader", "kill-follower", "freeze-follower")
 
 
@@ -67,9 +71,18 @@ def crowd(pipe: Connection, addresses: list[str], key: bytes, count: int) -> Non
             holds.append(await clients[-1].lock(f"{os.getpid()}/{number}").acquire())
         while True:
             await asyncio.to_thread(pipe.recv)
-            pipe.send((sum(hold.lost.is_set() for hold in holds), time.process_time()))
+            pipe.send((sum(hold.lost.is_set() for hold in holds), time.process_time(), busy_s()))
 
     asyncio.run(run())
+
+
+def busy_s() -> float:
+    """Return how long this process has run, plus the longest time that one of its threads has waited for a core."""
+    waited_ns = 0
+    for path in Path("/proc/self/task").glob("*/schedstat"):
+        with suppress(OSError):  # the thread has ended
+            waited_ns = max(waited_ns, int(path.read_bytes().split()[1]))
+    return time.process_time() + waited_ns / 1e9
 
 
 class Child:
@@ -131,6 +144,12 @@ def observe(title: str, members: list[Child], crowds: list[Child], wait: Callabl
         f"{os.cpu_count()} cores used (clients {sum(cores[one] for one in crowds):.2f}, {of_members})",
         flush=True,
     )
+    if (busy := max(after[one][2] - before[one][2] for one in crowds) / took_s) >= STARVED:
+        print(
+            f"  The benchmark's own clients starved: one of their processes was busy for {min(busy, 1):.0%} of this "
+            "round. Lost locks therefore do not show the cluster's limit. Use fewer clients or more cores.",
+            flush=True,
+        )
 
 
 def play(fault: str, members: list[Child], crowds: list[Child]) -> None:
