@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field as field_of
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, T
 import click
 
 from tauraft.cli.output import print_notice
-from tauraft.cli.target import Target, pass_target
+from tauraft.cli.target import Reader, Target, pass_target
 
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client
@@ -49,7 +50,17 @@ class Listing(Generic[T]):
 
 def paginated(function: Callable[Concatenate[Client, P], Listing[Any]]) -> Callable[..., int | None]:
     """Like ``pass_client``, for a command that returns a ``Listing``. Adds the options ``--limit`` and ``--cursor``."""
+    return _paginated(function, lambda target: target.client())
 
+
+def paginated_reader(function: Callable[Concatenate[Reader, P], Listing[Any]]) -> Callable[..., int | None]:
+    """Like ``paginated``, but pass the command a ``Reader`` instead of a client."""
+    return _paginated(function, Target.reader)
+
+
+def _paginated(
+    function: Callable[Concatenate[T, P], Listing[Any]], connect: Callable[[Target], AbstractContextManager[T]]
+) -> Callable[..., int | None]:
     @click.option(
         "--limit", type=click.IntRange(1), default=None, help="List at most this many; 100 by default on a terminal."
     )
@@ -59,8 +70,8 @@ def paginated(function: Callable[Concatenate[Client, P], Listing[Any]]) -> Calla
     def command(target: Target, /, limit: int | None, cursor: str, *arguments: Any, **options: Any) -> None:
         if limit is None and is_terminal() and not target.as_json:
             limit = ON_A_TERMINAL
-        with target.client() as client:
-            wanted = function(client, *arguments, **options)
+        with connect(target) as source:
+            wanted = function(source, *arguments, **options)
             found, rest = fetch_all(wanted.fetch, limit, cursor)
         value = {**wanted.others, wanted.field: [wanted.as_json(one) for one in found]}
         text = "\n".join(map(wanted.as_text, found)) or wanted.empty

@@ -13,7 +13,7 @@ from tauraft.client.waiters import error_of
 from tauraft.protocol import ExplainedError, Link
 
 # The text of ``Registry.decode``, in which "this process" is the replica's.
-_UNKNOWN: Final = r"this process does not know the command or query (\S+); "
+UNKNOWN_MESSAGE: Final = r"this process does not know the command or query (\S+); "
 
 
 def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
@@ -21,7 +21,9 @@ def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
     error = error_of(data)
     if isinstance(data, ExplainedError):
         errors.add_local_text(error, data.explanation)
-    elif type(error) is errors.InvalidCommand and link is not None and (unknown := re.match(_UNKNOWN, str(error))):
+    elif (
+        type(error) is errors.InvalidCommand and link is not None and (unknown := re.match(UNKNOWN_MESSAGE, str(error)))
+    ):
         if link.is_local:
             who, cure = (
                 "the node",

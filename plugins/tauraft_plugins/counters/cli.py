@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tauraft.cli import Output, pass_client
+from tauraft.cli import Output, Target, pass_client, pass_target
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -30,8 +30,12 @@ def add(client: Client, name: str, by: int) -> Output:
 
 @counter.command()
 @click.argument("name")
-@pass_client
-def get(client: Client, name: str) -> Output:
+@pass_target
+def get(target: Target, name: str) -> None:
     """Print the value of the counter NAME, which is 0 if it was never changed."""
-    value = client.counter(name).get()
-    return {"name": name, "value": value}, str(value)
+    from tauraft.fsm.checks import check_name
+    from tauraft_primitives.counters.messages import Count
+
+    with target.reader() as reader:
+        value = reader.query(Count(check_name(name)))
+    target.show({"name": name, "value": value}, str(value))

@@ -11,10 +11,11 @@ from tauraft.cli import (
     Line,
     Listing,
     Output,
+    Reader,
     Seconds,
     Target,
     bytes_to_json,
-    paginated,
+    paginated_reader,
     pass_client,
     pass_target,
     require_leader_option,
@@ -89,13 +90,13 @@ def end_delay(client: Client, name: str) -> Output:
 
 
 @election.command("list")
-@paginated
-def list_(client: Client) -> Listing[ElectionInfo]:
+@paginated_reader
+def list_(reader: Reader) -> Listing[ElectionInfo]:
     """List the elections that have a leader."""
     from tauraft_primitives.elections.messages import ListElections
 
     def fetch(after: str, most: int) -> tuple[Sequence[ElectionInfo], str | None]:
-        page = client.query(ListElections(after, most))
+        page = reader.query(ListElections(after, most))
         return page.elections, page.after
 
     return Listing("elections", fetch, shown, in_words, "no election has a leader")

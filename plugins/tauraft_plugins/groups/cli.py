@@ -11,10 +11,11 @@ from tauraft.cli import (
     Line,
     Listing,
     Output,
+    Reader,
     Seconds,
     Target,
     bytes_to_json,
-    paginated,
+    paginated_reader,
     pass_client,
     pass_target,
     require_leader_option,
@@ -62,8 +63,8 @@ def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, m
 
 @group.command()
 @click.argument("name")
-@paginated
-def members(client: Client, name: str) -> Listing[GroupMember]:
+@paginated_reader
+def members(reader: Reader, name: str) -> Listing[GroupMember]:
     """List the members of the group NAME, with their metadata."""
     from tauraft.handle import check_name
     from tauraft_primitives.groups.messages import ListMembers
@@ -71,7 +72,7 @@ def members(client: Client, name: str) -> Listing[GroupMember]:
     check_name(name)
 
     def fetch(after: str, most: int) -> tuple[Sequence[GroupMember], str | None]:
-        page = client.query(ListMembers(name, after, most))
+        page = reader.query(ListMembers(name, after, most))
         return page.members, page.after
 
     return Listing("members", fetch, shown, in_words, f"nobody is in {name}", {"name": name})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -54,9 +54,13 @@ def put(client: Client, key: str, value: str, ttl: float | None, if_revision: in
 def get(target: Target, key: str, consistency: Any, at_revision: int | None) -> None:
     """Print the value of KEY. Exits with 1 if the key does not exist."""
     from tauraft.errors import Refused
+    from tauraft.fsm.checks import check_count
+    from tauraft_primitives.kv.messages import MAX_NUMBER, Get
 
-    with target.client(stale=consistency == "stale") as client:
-        entry = client.kv.get(key, consistency=consistency, at_revision=at_revision)
+    with target.reader(stale=consistency == "stale") as reader:
+        if at_revision is not None:
+            check_count(at_revision, "at_revision", MAX_NUMBER, least=0)
+        entry = reader.query(Get(key, at_revision), consistency=consistency)
     if entry is None:
         raise Refused("no-such-key", f"there is no key {key!r}")
     value = {"key": key, **bytes_to_json(entry.value), "revision": entry.revision, "version": entry.version}
@@ -99,14 +103,18 @@ def delete(
     help="List at most this many keys. With --json, the output has the cursor for the next page.",
 )
 @click.option("--cursor", default=None, help="The cursor from the previous page.")
-@pass_client
-def keys(client: Client, prefix: str, limit: int | None, cursor: str | None) -> Output:
+@pass_target
+def keys(target: Target, prefix: str, limit: int | None, cursor: str | None) -> None:
     """List the keys that start with PREFIX, in order, as of a single revision."""
-    page = client.kv.keys(prefix, limit=limit, cursor=cursor)
+    from tauraft_primitives.kv._blocking import KV
+
+    with target.reader() as reader:
+        # Listing keys needs only the method ``query`` of a cluster object.
+        page = KV(cast("Client", reader)).keys(prefix, limit=limit, cursor=cursor)
     shown: dict[str, Any] = {"keys": list(page), "revision": page.revision}
     if page.cursor is not None:
         shown["cursor"] = page.cursor
-    return shown, "\n".join(page)
+    target.show(shown, "\n".join(page))
 
 
 @kv.command()

@@ -12,8 +12,8 @@ from tauraft.fsm.checks import check_count, check_name
 from tauraft.handle import State
 from tauraft.http import Call, Event, Int32, route
 from tauraft_primitives.fencing.messages import CheckHold
-from tauraft_primitives.kv.handle import MAX_NUMBER, AsyncKV, after_prefix, events_of
-from tauraft_primitives.kv.messages import KEYS, Compare, Delete, Entry, Get, Items, Keys, Put, PutIf
+from tauraft_primitives.kv.handle import AsyncKV, after_prefix, events_of
+from tauraft_primitives.kv.messages import KEYS, MAX_NUMBER, Compare, Delete, Entry, Get, Items, Keys, Put, PutIf
 
 MAX_LISTED: Final = 1_000
 

@@ -12,10 +12,11 @@ from tauraft.cli import (
     Line,
     Listing,
     Output,
+    Reader,
     Seconds,
     Target,
     fetch_by_name,
-    paginated,
+    paginated_reader,
     pass_client,
     pass_target,
     print_notice,
@@ -78,12 +79,12 @@ def info(client: Client, name: str) -> Output:
 
 
 @lock.command("list")
-@paginated
-def list_(client: Client) -> Listing[LockInfo]:
+@paginated_reader
+def list_(reader: Reader) -> Listing[LockInfo]:
     """List the locks that are held, or unavailable during their lock_delay."""
     from tauraft_primitives.locks.messages import ListLocks
 
-    fetch = fetch_by_name(lambda after, most: client.query(ListLocks(after, most, with_delays=True)))
+    fetch = fetch_by_name(lambda after, most: reader.query(ListLocks(after, most, with_delays=True)))
     return Listing("locks", fetch, to_json, in_words, "no lock is held")
 
 

@@ -34,6 +34,7 @@ from tauraft_primitives.kv import events
 from tauraft_primitives.kv.messages import (
     KEYS,
     MAX_BATCH_WRITES,
+    MAX_NUMBER,
     Compare,
     CompareAndSet,
     Count,
@@ -56,7 +57,6 @@ from tauraft_primitives.leases._blocking import Lease
 
 R = TypeVar("R")
 LAST_CODE_POINT = 0x10FFFF
-MAX_NUMBER = (1 << 63) - 1
 PART = 1_000
 # The size limit of one batch of deletions. Each replica hashes the deleted values, which takes about 30 ms for 16 MiB.
 PART_BYTES = 16 << 20

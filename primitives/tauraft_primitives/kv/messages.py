@@ -19,6 +19,7 @@ from tauraft.records import dataclass
 from tauraft.types import Page, Revision
 
 KV: Final = "tauraft.kv"
+MAX_NUMBER: Final = (1 << 63) - 1  # the largest revision or limit
 MAX_BATCH_WRITES: Final = 1_000
 MAX_PARTS: Final = 1_000
 MIN_LEASE_TTL_S: Final = 0.5

@@ -1,8 +1,8 @@
-"""Makes a single administrative call to this host's node, over a blocking socket.
+"""Sends an administrative call, or a few queries, to this host's node, over a blocking socket.
 
 This is for commands such as ``tauraft status``, which health checks run all day. Importing and starting a full client
 would take twice as long as the rest of such a command. There is no session and no retry. If the answer does not come at
-once, ``ask_node`` returns None, and the caller starts a full client, which can diagnose the problem.
+once, the result is None, and the caller starts a full client, which can diagnose the problem.
 """
 
 from __future__ import annotations
@@ -10,17 +10,19 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Iterator
-from itertools import chain
+from contextlib import contextmanager, suppress
+from itertools import chain, count
 from typing import Any, Final
 
 import msgpack
 
 from tauraft import errors
-from tauraft.protocol import PROTOCOLS, Call, Failed, Hello, Response, Welcome, decode_to_client, encode
+from tauraft.protocol import PROTOCOLS, Ask, Call, Failed, Hello, Response, Welcome, decode_to_client, encode
 from tauraft.transport.frames import FrameSplitter, Kind, MalformedStream, packed
 from tauraft.transport.socket_file import SERVED, peer_credentials, short_path
 
 TIMEOUT_S: Final = 1.0
+_FAILURES: Final = (OSError, ValueError, MalformedStream)  # A malformed message raises ValueError.
 
 
 def ask_node(
@@ -36,15 +38,69 @@ def ask_node(
     The method must be read-only and take no arguments. If the node runs but has no replica yet, for example because it
     has not joined a cluster, ``on_waiting`` is called with the node's explanation.
     """
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+    with suppress(*_FAILURES), connect_node(directory, namespace, label, timeout_s, on_waiting) as node:
+        if node is not None and isinstance(reply := node.request(Call(1, method, {})), Response):
+            return msgpack.unpackb(reply.data, use_list=False)
+    return None
+
+
+@contextmanager
+def connect_node(
+    directory: str,
+    namespace: str,
+    label: str,
+    timeout_s: float,
+    on_waiting: Callable[[str], object] = lambda reason: None,
+) -> Iterator[NodeConnection | None]:
+    """Yield a connection to the node that owns ``directory``, or None if anything fails."""
+    node = None
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        with suppress(*_FAILURES):
             sock.settimeout(min(timeout_s, TIMEOUT_S))
             with short_path(os.path.join(directory, "socket")) as path:
                 sock.connect(path)
-            if peer_credentials(sock)[0] != os.geteuid():
-                return None
-            return _ask(sock, namespace, method, label, on_waiting)
-    except (OSError, ValueError, MalformedStream):  # A malformed message raises ValueError.
+            if peer_credentials(sock)[0] == os.geteuid():
+                node = _greet(sock, namespace, label, on_waiting)
+        yield node
+
+
+class NodeConnection:
+    """A connection that the node has welcomed. It carries one request at a time."""
+
+    def __init__(self, sock: socket.socket, frames: Iterator[bytes], has_leader: bool) -> None:
+        self._socket, self._frames, self._has_leader = sock, frames, has_leader
+        self._numbers = count(1)
+
+    def can_read(self, is_stale: bool) -> bool:
+        """Return whether the node answers queries now.
+
+        The node rejects an empty query only after a quorum has confirmed the read, and calls no authorization hook for
+        it. So if the leader has just been lost, the hooks see the real query only once, from the caller's client.
+        """
+        if not is_stale and not self._has_leader:
+            return False
+        return isinstance(self._ask(b"", "stale" if is_stale else "linearizable"), errors.InvalidCommand)
+
+    def query(self, payload: bytes, consistency: str) -> bytes | None:
+        """Return the encoded answer to a query, or raise its error. Return None if the node does not reply."""
+        answer = self._ask(payload, consistency)
+        if isinstance(answer, errors.TauraftError):
+            raise answer
+        return answer
+
+    def request(self, request: Ask | Call) -> Response | Failed | None:
+        """Send ``request``, and return its reply, or None if the node closes the connection."""
+        self._socket.sendall(packed(encode(request)))
+        for reply in map(decode_to_client, self._frames):
+            # Other messages are notifications that every client receives, such as that there is no leader.
+            if isinstance(reply, Response | Failed) and reply.request == request.request:
+                return reply
+        return None
+
+    def _ask(self, payload: bytes, consistency: str) -> bytes | errors.TauraftError | None:
+        with suppress(*_FAILURES):
+            if (reply := self.request(Ask(next(self._numbers), consistency, payload, 0))) is not None:
+                return reply.data if isinstance(reply, Response) else errors.decode(reply.error)
         return None
 
 
@@ -60,7 +116,9 @@ def is_listening(directory: str) -> bool:
     return True
 
 
-def _ask(sock: socket.socket, namespace: str, method: str, label: str, on_waiting: Callable[[str], object]) -> Any:
+def _greet(
+    sock: socket.socket, namespace: str, label: str, on_waiting: Callable[[str], object]
+) -> NodeConnection | None:
     splitter, early = FrameSplitter(), list[bytes]()
     sock.sendall(packed(msgpack.packb([PROTOCOLS[0], namespace, {}, ""]), Kind.HELLO))
     while not splitter.control:
@@ -70,20 +128,13 @@ def _ask(sock: socket.socket, namespace: str, method: str, label: str, on_waitin
     if msgpack.unpackb(splitter.control[0][1])[0] != SERVED:
         return None
     sock.sendall(packed(encode(Hello(PROTOCOLS[0], label, socket.gethostname(), os.getpid()))))
-    is_welcomed = False
-    for frame in chain(early, _frames(sock, splitter)):
+    frames = chain(early, _frames(sock, splitter))
+    for frame in frames:
         match decode_to_client(frame):
-            case Welcome():
-                is_welcomed = True
-                sock.sendall(packed(encode(Call(1, method, {}))))
-            case Response(1, _, data):
-                return msgpack.unpackb(data, use_list=False)
-            case Failed(request=0) if is_welcomed:
-                pass  # The replica reports that it has no leader, but it still answers the call.
+            case Welcome(leader=leader):
+                return NodeConnection(sock, frames, bool(leader))
             case Failed(request=0, error=reason):
                 on_waiting(str(errors.decode(reason)))
-                return None
-            case Failed():
                 return None
             case _:
                 pass  # Ignore the notifications that every client receives.

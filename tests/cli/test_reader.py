@@ -1,0 +1,153 @@
+"""Tests that the commands that only read behave in the same way with and without a client."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+
+import pytest
+
+from tauraft import Cluster
+from tauraft.cli import Target
+from tauraft.cli.listing import PAGE_SIZE
+from tauraft.cli.main import main
+from tauraft.client.links import one_call
+from tauraft.errors import InvalidCommand
+from tauraft.fsm.codecs.payloads import encode_message
+from tauraft.hookspecs import hookimpl
+from tauraft.server.service.requests import Requests
+from tauraft_primitives.locks.messages import ListLocks
+
+pytestmark = pytest.mark.slow
+
+NAMESPACE = "/raft/reader"
+READS = ["kv get a", "kv keys", "counter get a", "lock list", "election list", "group members a"]
+
+
+class Policy:
+    def __init__(self):
+        self.calls, self.allows = [], True
+
+    @hookimpl
+    def tauraft_authorize(self, peer, namespace, action, rank, name, is_prefix):
+        self.calls.append((peer, namespace, action, rank, name, is_prefix))
+        return self.allows
+
+
+POLICY = Policy()
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    path = tmp_path_factory.mktemp("reader")
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(NAMESPACE, data_dir=path, expect=1, discovery=[], plugins=[POLICY]))
+        for name in "ab":
+            cluster.kv.put(name, "value")
+            cluster.counter(name).add(3)
+            stack.enter_context(cluster.lock(name))
+            cluster.group("a").join(id=name)
+        yield path
+
+
+@pytest.fixture
+def run(directory, capsys):
+    def run(command: str, data_dir: Path = directory):
+        POLICY.calls.clear()
+        with pytest.raises(SystemExit) as ended:
+            main(["-n", NAMESPACE, "--data-dir", str(data_dir), *command.split(" ")])
+        out, err = capsys.readouterr()
+        # A client's own session advances the cluster's revision.
+        return ended.value.code, (out, re.sub(r"the newest one is \d+", "the newest one is N", err)), list(POLICY.calls)
+
+    return run
+
+
+@pytest.fixture
+def on_both_paths(run, monkeypatch):
+    def compare(command: str):
+        with monkeypatch.context() as patched:
+            patched.setattr(one_call, "connect_node", lambda *_: nullcontext())
+            expected = run(command)
+        with monkeypatch.context() as patched:
+            patched.delattr(Target, "client")
+            assert run(command) == expected
+        return expected
+
+    return compare
+
+
+@pytest.mark.parametrize("allows", [True, False])
+@pytest.mark.parametrize("options", ["", " --json --stale"])
+@pytest.mark.parametrize("command", READS)
+def test_both_paths_give_the_same_output_and_hook_calls(on_both_paths, monkeypatch, command, options, allows):
+    monkeypatch.setattr(POLICY, "allows", allows)
+    code, _, calls = on_both_paths(command + options)
+    assert (code, len(calls)) == (0 if allows else 1, 1)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "kv get absent", "kv get ", "kv get a --at-revision -1", "kv get a --at-revision 99999", "kv keys --cursor x",
+        "kv get a --consistency lease", "kv keys --limit 0", "counter get ", "group members a --limit 1",
+    ],
+)  # fmt: skip
+def test_both_paths_treat_unusual_arguments_alike(on_both_paths, command):
+    on_both_paths(command)
+
+
+def test_both_paths_use_the_older_form_of_a_query_that_the_node_rejects(on_both_paths, monkeypatch):
+    ask = Requests.ask
+
+    def reject_new_flag(self, end, asked):
+        if asked.payload == encode_message(ListLocks("", PAGE_SIZE, with_delays=True)):
+            self.fail(end, asked.request, InvalidCommand("too many fields"))
+        else:
+            ask(self, end, asked)
+
+    monkeypatch.setattr(Requests, "ask", reject_new_flag)
+    assert on_both_paths("lock list --json")[0] == 0
+
+
+def test_a_missing_node_is_reported_before_an_invalid_key(run, tmp_path):
+    assert run("--timeout 0.05 kv get ", tmp_path)[0] == 3
+
+
+def test_the_node_of_another_user_is_not_asked(directory, monkeypatch):
+    monkeypatch.setattr(one_call, "peer_credentials", lambda _: (os.geteuid() + 1, 0))
+    with one_call.connect_node(str(directory), NAMESPACE, "test", 1) as node:
+        assert node is None
+
+
+@pytest.mark.parametrize("command", READS)
+def test_both_paths_ask_for_linearizable_reads(on_both_paths, monkeypatch, command):
+    asked, serve = set(), Requests._serve
+
+    def record(self, end, ask, **options):
+        asked.add(ask.consistency)
+        serve(self, end, ask, **options)
+
+    monkeypatch.setattr(Requests, "_serve", record)
+    on_both_paths(command)
+    assert asked == {"linearizable"}
+
+
+def test_the_hooks_are_called_once_if_the_quorum_is_missing_at_first(run, monkeypatch):
+    expected, confirm = run("kv get a"), Requests.when_caught_up
+
+    def never_confirm(*_):
+        monkeypatch.setattr(Requests, "when_caught_up", confirm)
+        return True
+
+    monkeypatch.setattr(Requests, "when_caught_up", never_confirm)
+    monkeypatch.setattr(one_call, "TIMEOUT_S", 0.5)
+    assert run("kv get a") == expected
+
+
+def test_a_client_takes_over_if_the_connection_breaks(run, monkeypatch):
+    expected = run("kv get a")
+    monkeypatch.setattr(one_call.NodeConnection, "query", lambda *_: None)
+    assert run("kv get a") == expected
