@@ -224,9 +224,8 @@ def main() -> None:
         with suppress(ModuleNotFoundError):  # another source tree may not have this module
             __import__(module)
     if "tauraft" in sys.modules:
-        for finder in ("tauraft.fsm.plugin_finder", "tauraft.plugin_finder"):  # releases up to 0.9.0 have the second
-            with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
-                import_module(finder).find_plugins()
+        with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
+            import_module("tauraft.plugin_finder").find_plugins()
     gc.collect()
     gc.freeze()
     connection.send(b"ready")

@@ -20,9 +20,9 @@ import pytest
 
 from tauraft import Cluster, errors
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.fsm.plugin_finder import find_plugins
 from tauraft.handle import Frame
 from tauraft.http import serve
+from tauraft.plugin_finder import find_plugins
 from tauraft.testing import MemoryCluster
 from tauraft.util import twin
 from tests.facade.concurrency import InThread

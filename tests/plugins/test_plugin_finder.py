@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import tomllib
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 
 import pytest
 
 import tauraft_plugins.locks
-from tauraft.fsm import plugin_finder
+from tauraft import plugin_finder
 from tauraft.server.state_machine.registry import load_plugins
 
 
@@ -35,3 +35,8 @@ def test_every_entry_point_of_tauraft_is_in_the_list_of_bundled_plugins() -> Non
 def test_the_locks_plugin_passed_in_alone_still_brings_semaphores_and_read_write_locks() -> None:
     found = plugin_finder.find_plugins([tauraft_plugins.locks], autoload=False)
     assert {fsm.fsm_name for fsm in found.fsms} == {"tauraft.locks", "tauraft.rwlocks", "tauraft.semaphores"}
+
+
+@pytest.mark.parametrize("module", plugin_finder._ONLY_FSMS)
+def test_the_plugins_that_call_each_skips_have_no_other_hook(module: str) -> None:
+    assert [name for name in dir(import_module(module)) if name.startswith("tauraft_")] == ["tauraft_fsms"]

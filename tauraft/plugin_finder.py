@@ -24,11 +24,12 @@ from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from tauraft import hookspecs
 from tauraft.errors import InvalidOption, PluginMissing, TauraftError
-from tauraft.fsm import FSM
 from tauraft.records import dataclass
 
 if TYPE_CHECKING:
     import pluggy
+
+    from tauraft.fsm import FSM
 
 T = TypeVar("T")
 
@@ -56,6 +57,8 @@ OWN_PLUGINS = {
 # Up to version 0.3, the locks plugin included read-write locks and semaphores. A program that passes it in ``plugins=``
 # therefore still gets all three.
 _SPLIT_OFF = {OWN_PLUGINS["locks"]: (OWN_PLUGINS["rwlocks"], OWN_PLUGINS["semaphores"])}
+# These have no hook but ``tauraft_fsms``, and importing them defines their state machines. ``call_each`` skips them.
+_ONLY_FSMS = (OWN_PLUGINS["windows"], OWN_PLUGINS["znodes"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +175,8 @@ def call_each(
     )
     seen: list[object] = []
     for source in sources:
+        if source.target in _ONLY_FSMS and hook != "tauraft_fsms":
+            continue
         try:
             plugin = source.load()
             if _is_fsm(plugin) or any(plugin is other for other in seen):
@@ -282,11 +287,15 @@ def _passed_in(given: Sequence[object]) -> Iterator[_Source]:
 
 
 def _is_fsm(found: object) -> TypeGuard[type[FSM]]:
-    return isinstance(found, type) and issubclass(found, FSM)
+    if not isinstance(found, type):
+        return False
+    from tauraft.fsm import FSM  # imported late, because `tauraft --help` needs no state machine
+
+    return issubclass(found, FSM)
 
 
 def _refuse_fsm_instance(found: object) -> None:
-    if isinstance(found, FSM):
+    if _is_fsm(type(found)):
         name = type(found).__name__
         raise InvalidOption(
             f"expected an FSM class, got an instance of {name}; pass the class: {name}, not {name}()", option="plugins"
@@ -319,6 +328,8 @@ def _register(manager: pluggy.PluginManager, plugin: object, name: str) -> None:
                 option="plugins",
             )
     if not offered:
+        from tauraft.fsm import FSM
+
         _refuse_fsm_instance(plugin)
         fsms = [found for found, value in inspect.getmembers_static(plugin, _is_fsm) if value is not FSM]
         cure = f": pass its class {fsms[0]} (`--plugin {name}:{fsms[0]}`)" if fsms else ""
