@@ -195,7 +195,6 @@ from . import http as http
 from . import keys as keys
 from . import limits as limits
 from . import node as node
-from . import plugin_finder as plugin_finder
 from . import protocol as protocol
 from . import records as records
 from . import server as server

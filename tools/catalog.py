@@ -8,7 +8,7 @@ from dataclasses import fields
 from importlib import import_module
 from pathlib import Path
 
-from tauraft.plugin_finder import OWN_PLUGINS, find_plugins
+from tauraft.hookspecs.plugin_finder import OWN_PLUGINS, find_plugins
 from tauraft.server.state_machine.catalog import CatalogEntry
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.upgrades.plugin_schemas import schema_bytes

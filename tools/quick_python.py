@@ -225,7 +225,8 @@ def main() -> None:
             __import__(module)
     if "tauraft" in sys.modules:
         with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
-            import_module("tauraft.plugin_finder").find_plugins()
+            has_moved = hasattr(import_module("tauraft.hookspecs"), "__path__")  # older releases run this too
+            import_module("tauraft.hookspecs.plugin_finder" if has_moved else "tauraft.plugin_finder").find_plugins()
     gc.collect()
     gc.freeze()
     connection.send(b"ready")

@@ -64,7 +64,7 @@ class _PluginCommand(NamedTuple):
                 raise TypeError(f"expected a click command, got {type(found).__name__}")
         except (Exception, SystemExit) as error:
             from tauraft.errors import PluginMissing
-            from tauraft.plugin_finder import described
+            from tauraft.hookspecs.plugin_finder import described
 
             raise PluginMissing(
                 f"{self.plugin} cannot load its command {self.command.target} ({described(error)}); "
@@ -122,7 +122,7 @@ class LazyGroup(click.Group):
     def _plugin_commands(self, problems: list[TauraftError]) -> Iterator[tuple[str, _PluginCommand]]:
         """Yield (name, command) for each plugin command. Plugin failures and name clashes are added to ``problems``."""
         from tauraft.errors import InvalidOption
-        from tauraft.plugin_finder import call_each
+        from tauraft.hookspecs.plugin_finder import call_each
 
         owners = dict.fromkeys(self._built_in, "tauraft")
         for plugin, commands in call_each("tauraft_cli", _collect, problems.append, always_bundled=True):

@@ -31,7 +31,7 @@ from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
 from tauraft.errors import TauraftError, public_text
-from tauraft.plugin_finder import described
+from tauraft.hookspecs.plugin_finder import described
 from tauraft.types import Status
 from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visitor, WhoVisits, hash_of
 

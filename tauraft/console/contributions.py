@@ -8,7 +8,7 @@ from typing import Any, Final
 from tauraft.console.own_pages import OVERVIEW, SQL, TABLES
 from tauraft.console.page import ConsolePage
 from tauraft.errors import InvalidOption, TauraftError
-from tauraft.plugin_finder import call_each, list_of
+from tauraft.hookspecs.plugin_finder import call_each, list_of
 
 OTHER_ROUTES: Final = ("enter", "files", "leave", "live")
 

@@ -33,11 +33,11 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.codecs.payloads import decode_answer, encode_message
+from tauraft.hookspecs.plugin_finder import Plugins, find_plugins
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.folder import BackupFolder
 from tauraft.node.backups.storage import BackupStorage
 from tauraft.node.backups.writer import BackupWriter
-from tauraft.plugin_finder import Plugins, find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
 from tauraft.server.administration.administration import Administration
 from tauraft.server.administration.node_services import Recoverer, Surroundings

@@ -17,7 +17,7 @@ import pytest
 
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.fsm import FSM
-from tauraft.plugin_finder import find_plugins
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.protocol.system import Withdraw
 from tauraft.server.state_machine.batch import Item
 from tauraft_primitives.locks.messages import AwaitRecall

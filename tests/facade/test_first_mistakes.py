@@ -9,7 +9,7 @@ import pytest
 
 import tauraft
 from tauraft.fsm import FSM, Context, answers, applies
-from tauraft.plugin_finder import find_plugins
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 
 

@@ -22,8 +22,8 @@ import pytest
 import tauraft
 from tauraft.cli.groups import LazyGroup
 from tauraft.cli.main import main
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.node.plugins.hook_calls import HookCalls
-from tauraft.plugin_finder import find_plugins
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tests.polling import wait_until
 

@@ -21,8 +21,8 @@ import pytest
 from tauraft import Cluster, errors
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.handle import Frame
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.http import serve
-from tauraft.plugin_finder import find_plugins
 from tauraft.testing import MemoryCluster
 from tauraft.util import twin
 from tests.facade.concurrency import InThread

@@ -183,7 +183,7 @@ def test_without_autoload_only_the_bundled_commands_and_checks_remain(
 @pytest.mark.parametrize(
     ("code", "unwanted"),
     [
-        ("root.get_command(None, 'status')", ["tauraft_plugins", "tauraft.plugin_finder"]),
+        ("root.get_command(None, 'status')", ["tauraft_plugins", "tauraft.hookspecs.plugin_finder"]),
         ("root.get_command(None, 'lock')", ["pluggy", "importlib.metadata", "tauraft_plugins.locks.fsm", "acme_shop"]),
     ],
 )
@@ -198,7 +198,7 @@ def test_a_command_imports_no_more_than_it_needs(
 def test_a_node_imports_no_commands_pages_or_checks(tmp_path: Path) -> None:
     """The code imports a plugin before pluggy, to check that the plugin's hooks are still marked as implementations."""
     code = (
-        "import tauraft_plugins.kv as kv, tauraft.plugin_finder as finder; "
+        "import tauraft_plugins.kv as kv, tauraft.hookspecs.plugin_finder as finder; "
         "assert kv.KeyValue in finder.find_plugins().fsms"
     )
     loaded = modules_after(code, tmp_path)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tauraft_plugins.locks
-from tauraft import plugin_finder
+from tauraft.hookspecs import plugin_finder
 from tauraft.server.state_machine.registry import load_plugins
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.plugin_finder import OWN_PLUGINS
+from tauraft.hookspecs.plugin_finder import OWN_PLUGINS
 
 ROOT = Path(__file__).parent.parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))

@@ -14,7 +14,7 @@ import click
 
 from tauraft.cli import Output, pass_client, to_json
 from tauraft.errors import TauraftError, Unavailable
-from tauraft.plugin_finder import call_each, list_of
+from tauraft.hookspecs.plugin_finder import call_each, list_of
 from tauraft.types import Examination, Finding, MemberHealth
 
 if TYPE_CHECKING:

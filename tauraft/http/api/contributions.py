@@ -8,10 +8,10 @@ from dataclasses import replace
 from itertools import count
 
 from tauraft.errors import InvalidOption, TauraftError
+from tauraft.hookspecs.plugin_finder import call_each, list_of
 from tauraft.http.api import session_routes
 from tauraft.http.api.endpoints import Endpoint
 from tauraft.http.routes import PLACEHOLDER, Route
-from tauraft.plugin_finder import call_each, list_of
 
 
 def endpoints_of(plugins: Sequence[object], on_error: Callable[[TauraftError], object]) -> list[Endpoint]:

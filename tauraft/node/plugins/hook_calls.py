@@ -23,6 +23,7 @@ from tauraft.engine.worker_threads import run_in_debuggable_thread
 from tauraft.errors import InvalidOption, Refused, TauraftError
 from tauraft.fsm.touches import Prefix, Touched
 from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample, TransportConfig
+from tauraft.hookspecs.plugin_finder import described, each_plugin
 from tauraft.keys import Rank
 from tauraft.node.plugins.plugin_guards import (
     GuardedDiscoverer,
@@ -31,7 +32,6 @@ from tauraft.node.plugins.plugin_guards import (
     blame_transport,
     missing_from_plugins,
 )
-from tauraft.plugin_finder import described, each_plugin
 from tauraft.util.host_faults import ShortageLog
 from tauraft.util.logs import get_logger
 from tauraft.util.names import is_plugin_name

@@ -19,8 +19,8 @@ import trio
 
 from tauraft.discovery.discovery import Discoverer, Found
 from tauraft.errors import DataDirectoryError, InvalidOption, Shutdown, TauraftError
+from tauraft.hookspecs.plugin_finder import described
 from tauraft.limits import SECOND_NS
-from tauraft.plugin_finder import described
 from tauraft.storage.log_store import StorageError, StorageFailed
 from tauraft.util.logs import get_logger
 

@@ -25,8 +25,8 @@ from tauraft.fsm.declarations.shapes import shape, view_name
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.wording import worded
+from tauraft.hookspecs.plugin_finder import Plugins, described, find_plugins
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
-from tauraft.plugin_finder import Plugins, described, find_plugins
 from tauraft.protocol.system import Describe
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.catalog import CatalogEntry

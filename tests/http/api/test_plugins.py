@@ -177,7 +177,7 @@ def test_a_wrong_declaration_is_refused(path: str, function: Any, message: str) 
 def test_a_plain_start_loads_no_routes_and_declaring_them_loads_no_server() -> None:
     program = """
 import sys, tauraft
-from tauraft.plugin_finder import find_plugins
+from tauraft.hookspecs.plugin_finder import find_plugins
 with tauraft.Cluster("/raft/plain", storage="memory"):
     assert not [name for name in sys.modules if name.startswith("tauraft.http") or name.endswith(".routes")]
 assert len(find_plugins().hooks.tauraft_http_routes()) >= 6

@@ -16,9 +16,9 @@ import trio.testing
 from tauraft import Cluster, errors, hookimpl
 from tauraft.discovery.discovery import Found
 from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, TransportConfig
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.keys import Rank
 from tauraft.node.plugins.hook_calls import HookCalls
-from tauraft.plugin_finder import find_plugins
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing import MemoryCluster
 from tauraft.transport.memory import MemoryNetwork

@@ -12,7 +12,7 @@ import pytest
 from tauraft import InvalidCommand, InvalidOption, PluginMissing, Shutdown, hookimpl
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.codecs.payloads import encode_message
-from tauraft.plugin_finder import OWN_PLUGINS
+from tauraft.hookspecs.plugin_finder import OWN_PLUGINS
 from tauraft.protocol.system import Resume, Suspend
 from tauraft.server.state_machine import HandlerMonitor, levels, load_plugins
 from tauraft.server.state_machine._catalog import BUNDLED

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from tauraft.fsm import Command, Message, Query
-from tauraft.plugin_finder import find_plugins
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.protocol.system import Close, Tick, Withdraw
 from tauraft.server.state_machine.handlers.monitor import Handler
 from tests.counting import lines_of

@@ -20,8 +20,8 @@ from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message
 from tauraft.fsm.codecs.codec import INT_MAX, message_schema
 from tauraft.fsm.codecs.payloads import encode_message
+from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.limits import MAX_DEPTH
-from tauraft.plugin_finder import find_plugins
 from tauraft.testing.fsm_values import Fact, Generator, Samples, facts_in
 from tauraft_integrations import znodes
 from tauraft_primitives.console import messages as console
