@@ -1,6 +1,7 @@
 """A start waits briefly for a plugin's new version, and a program that gets an older version is warned once."""
 
 import asyncio
+import re
 import subprocess
 import sys
 import time
@@ -192,12 +193,21 @@ def test_only_the_last_start_of_a_rolling_upgrade_waits_unless_another_member_ho
                 tauraft.Cluster(NAMESPACE, data_dir=data_dir, plugins=plugins, expect=3, **options)
             )
 
+        def is_announced(status):
+            text = " ".join(status.warnings)
+            if is_held:
+                return "max_versions" in text
+            lacking = re.search("it is missing on (.*?);", text)
+            return (len(lacking[1].split(", ")) if lacking else 0) == 3 - len(versions)
+
         versions = []
         for number, old in enumerate(list(pool.map(start, range(3), [First] * 3))):
             old.close()
             new = start(number, First, Second, max_versions={NAME: 1} if is_held and not number else {})
             versions.append(new.submit(Second.run()))
             wait_until(lambda new=new: new.can_stop(), "the members are healthy")
+            # A member announces its versions just after its start. Stopping the leader now would delay that by a second.
+            wait_until(lambda new=new: is_announced(new.status()), "the cluster knows this member's versions")
         assert (versions, len(warned())) == (([1, 1, 1], 0) if is_held else ([1, 1, 2], 2))
 
 
