@@ -43,7 +43,7 @@ def _is_async_example(line: str) -> bool:
     code = re.sub(r"^elif\b", "if", line.strip())
     if code.startswith((">>> ", "... ")):
         return True
-    for ending in ("", "\n pass", "\n)", "\n])", "\n_): pass"):
+    for ending in ("", "\n pass", "\n)", "\n])", "\n})", "\n_): pass"):
         with suppress(SyntaxError):
             return any(_is_async(node) for node in ast.walk(ast.parse(code + ending)))
     return False

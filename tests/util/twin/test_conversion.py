@@ -60,6 +60,7 @@ def test_a_literal_changes_only_where_it_is_code(case: str) -> None:
         '"""Pass a«n» ``«Async»Lock`` or an «Async»Election to a«n» ``«async »with`` block."""',
         '"""«Async»Orders uses the queue "AsyncJobs": ``«await »put(b"await payment")``."""',
         '"""Use:\n\n  «async »with a as b:  # why\n    c = «await »b.get(\n      1)\n>>> «await »c\n"""',
+        '"""Use:\n\n  «await »put({\n    1: 2})\n"""',
         '"""Args:\n    a: It is\n        async for callers that await it.\n"""',
         "# It is async with AsyncIO: `«await »«Async»X().go()`.",
     ],
