@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from tauraft.limits import SECOND_NS
 from tauraft.util.logs import get_logger
 
 THROTTLED_PLUGIN: Final = "tauraft.queues"
-PERIOD_NS: Final = 3_600 * 1_000_000_000
+PERIOD_NS: Final = 3_600 * SECOND_NS
 MAX_MESSAGES: Final = 100  # different messages in one period
 
 
