@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import anyio
@@ -103,3 +103,14 @@ def test_a_dependency_that_has_lost_its_lock_can_write_unless_it_is_fenced(is_fe
         with pytest.raises(tauraft.NotHolder if is_fenced else tauraft.LockLost), TestClient(app) as client:
             client.post("/")
         assert (cluster.kv.get("cart") is None) == is_fenced
+
+
+@pytest.mark.parametrize(("timeout", "error"), [("0.1", tauraft.WaitTimeout), ("None", tauraft.Deadlock)])
+def test_a_second_request_in_the_holders_thread_waits_only_with_a_timeout(timeout, error) -> None:
+    with tauraft.Cluster("/raft/cart", storage="memory") as cluster:
+        replacing = "timeout=10", f"timeout={timeout}"
+        page = load_recipe("reference/lost-holds.md", "def cart()", replacing=replacing, cluster=cluster)
+        with closing(page.cart()) as first:
+            next(first)
+            with pytest.raises(error):
+                next(page.cart())
