@@ -6,7 +6,7 @@ keepalives would have made them. That is safe only because one thread runs the s
 their classes have no methods for it, and this module uses their private attributes.
 
 Everything else still happens step by step. A skip begins one keepalive period after the last change, and ends at least
-one period before the next deadline. It lasts whole periods, rounded down by less than 2 ms. It does not move trio's
+one period before the next deadline. It lasts whole periods, rounded down by less than 16 ms. It does not move trio's
 clock, whose floats would become too coarse after some months. There is therefore no skip while any task other than
 those in ``_KNOWN_SLEEPERS`` has a deadline.
 """
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
     from tauraft.testing.stepped_engine import SteppedClock
 
-# Multiples of this are exact both in nanoseconds and as float seconds. After a skip of any other length, ``advance``
-# could end a nanosecond early.
-_EXACT_NS: Final = SECOND_NS // 512
+# Multiples of this are exact both in microseconds and as float seconds. After a skip of any other length, ``advance``
+# could end a nanosecond early, and each firing of a repeating timer would be rounded up to a later microsecond.
+_EXACT_NS: Final = SECOND_NS // 64
 
 # Each of these either repeats work that has no effect in an idle cluster, or waits for a time in ``_until_due_ns``.
 _KNOWN_SLEEPERS: Final = frozenset(

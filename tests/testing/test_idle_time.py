@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from tauraft import LockLost, QueueEmpty, SessionLost
+from tauraft.commands import Add
 from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.protocol.operators import RevokeSession
 from tauraft.testing import MemoryCluster, running_code
@@ -192,3 +193,20 @@ def test_another_tasks_sleep_ends_on_time() -> None:
 def test_nothing_is_skipped_if_trio_hides_the_deadlines_of_tasks() -> None:
     task: Any = SimpleNamespace(child_nurseries=[])
     assert _has_unknown_deadline(task)
+
+
+class Metronome(FSM, name="test.metronome"):
+    @applies
+    def beat(self, context: Context, period_s: int) -> None:
+        context.run(Add("beats", 1))
+        context.schedule("next", timedelta(seconds=period_s), Metronome.beat(period_s))
+
+
+@pytest.mark.parametrize(
+    ("period_s", "periods", "margin_s"), [(60, 20, 0), pytest.param(10, 100, 0.1, marks=pytest.mark.slow)]
+)
+def test_a_timer_that_sets_itself_again_fires_once_in_each_period(period_s, periods, margin_s) -> None:
+    with MemoryCluster(plugins=[Metronome]) as cluster:
+        cluster.submit(Metronome.beat(period_s))
+        cluster.advance(period_s * periods + margin_s)
+        assert cluster.counter("beats").get() == 1 + periods
