@@ -40,6 +40,13 @@ if TYPE_CHECKING:
     from tauraft.transport.transport import Admission, Transport
     from tauraft.types import Finding as Finding, Sample as Sample
 
+__all__ = [
+    "DiscoveryConfig", "Finding", "LogStoreConfig", "NodeInfo", "Sample", "TransportConfig", "hookimpl", "hookspec",
+    "lazy_attributes", "tauraft_authorize", "tauraft_cli", "tauraft_console_pages", "tauraft_discoverers",
+    "tauraft_doctor", "tauraft_fsms", "tauraft_http_routes", "tauraft_leadership_changed", "tauraft_log_store",
+    "tauraft_metrics", "tauraft_node_started", "tauraft_node_stopping", "tauraft_plotted_metrics", "tauraft_transport",
+]  # fmt: skip
+
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -110,7 +117,7 @@ if not TYPE_CHECKING:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), "Finding", "Sample"})
+    return sorted({*globals(), *__all__})
 
 
 # ---- arguments of hooks ----
