@@ -493,6 +493,21 @@ def test_a_pending_retry_counts_as_running_for_overlap() -> None:
 # ---- misfires ----
 
 
+@pytest.mark.parametrize(("misfire", "expected"), [("latest", ["LOST misfire", "OK"]), ("all", ["OK", "OK"])])
+def test_a_retry_that_has_no_process_until_the_next_tick_counts_as_missed(misfire, expected) -> None:
+    replica = Harness(Cron)
+    declare(replica, retries=1, backoff=5, misfire=misfire)
+    runner = Runner(replica, "job")
+    replica.advance(10)
+    runner.run("no")
+    runner.session.end()
+    replica.advance(11)
+    runner = Runner(replica, "job")
+    while runner.has_one:
+        runner.run()
+    assert states(replica) == expected
+
+
 def missed(misfire: str, seconds: float = 45, **policy: Any) -> tuple[Harness, Runner]:
     """Set up a job and jump the clock (by default over four ticks), as after a long time without a leader."""
     replica = Harness(Cron)
