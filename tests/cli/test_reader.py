@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
@@ -151,3 +152,22 @@ def test_a_client_takes_over_if_the_connection_breaks(run, monkeypatch):
     expected = run("kv get a")
     monkeypatch.setattr(one_call.NodeConnection, "query", lambda *_: None)
     assert run("kv get a") == expected
+
+
+def test_a_slow_answer_is_not_asked_for_twice(run, monkeypatch):
+    expected, serve = run("kv get a"), Requests._serve
+
+    def serve_slowly(self, end, ask, **options):
+        time.sleep(0.5 if ask.payload else 0)
+        serve(self, end, ask, **options)
+
+    monkeypatch.setattr(Requests, "_serve", serve_slowly)
+    monkeypatch.setattr(one_call, "TIMEOUT_S", 0.3)
+    assert run("kv get a") == expected
+
+
+def test_a_node_that_does_not_answer_costs_a_tenth_of_the_timeout(run, monkeypatch):
+    waits_s = []
+    monkeypatch.setattr(one_call, "_greet", lambda sock, *_: waits_s.append(sock.gettimeout()))
+    assert run("--timeout 5 kv get a")[0] == 0
+    assert waits_s == [0.5]

@@ -81,8 +81,9 @@ class NodeConnection:
             return False
         return isinstance(self._ask(b"", "stale" if is_stale else "linearizable"), errors.InvalidCommand)
 
-    def query(self, payload: bytes, consistency: str) -> bytes | None:
-        """Return the encoded answer to a query, or raise its error. Return None if the node does not reply."""
+    def query(self, payload: bytes, consistency: str, timeout_s: float) -> bytes | None:
+        """Return the encoded answer to a query, or raise its error. Return None if the node does not reply in time."""
+        self._socket.settimeout(timeout_s)
         answer = self._ask(payload, consistency)
         if isinstance(answer, errors.TauraftError):
             raise answer
