@@ -16,6 +16,7 @@ import pytest
 import tauraft
 from tauraft.testing.fsm_check import check_fsm
 from tauraft_integrations.znodes import Znodes
+from tests.polling import wait_until
 
 pytest.importorskip("kazoo", reason="needs the package kazoo")
 
@@ -140,11 +141,18 @@ def test_a_stopped_client_that_is_discarded_stops_its_member() -> None:
     client.start()
     cluster = client._connection._cluster
     client.stop()
+
+    def has_closed() -> bool:
+        gc.collect()  # one collection is not enough, because another thread can refer to the client for a moment
+        try:
+            cluster.barrier()
+        except tauraft.AlreadyClosed:
+            return True
+        return False
+
     with client._connection._read_sock, client._connection._write_sock:
         del client
-        gc.collect()
-    with pytest.raises(tauraft.AlreadyClosed):
-        cluster.barrier()
+        wait_until(has_closed, "the member has stopped")
 
 
 def test_closing_the_socket_reconnects_with_the_same_session_and_a_new_read_timeout(member: KazooClient) -> None:
