@@ -21,6 +21,7 @@ from tauraft.util.names import is_bundled
 
 FILE: Final = "stopped-at"
 MAX_DUE_TIMERS: Final = 10_000  # no command runs until the timers that became due have fired
+CRON: Final = "tauraft.cron"
 
 
 class Downtime:
@@ -35,7 +36,7 @@ class Downtime:
         replica, raft, machine = self._replica, self._replica.raft, self._replica.machine
         has_caught_up = replica.is_leader and machine.applied_term == raft.term
         is_alone = raft.membership.all_members() == {replica.me}
-        if self._clock_id and has_caught_up and is_alone and len(machine.sessions) == 0:
+        if self._clock_id and has_caught_up and is_alone and len(machine.sessions) == 0 and not self._may_skip_run():
             now_ns, _ = replica.cluster_clock.stamp()
             stopped_ns = replica.clock.boottime_ns()  # read second, so that a pause in between is not counted twice
             record = [self._clock_id, replica.cluster_id, raft.term, now_ns, stopped_ns, self._limit_ns()]
@@ -53,6 +54,12 @@ class Downtime:
         if clock_id == self._clock_id and cluster_id == replica.cluster_id and term == log.term(log.last_index):
             elapsed_ns = replica.clock.boottime_ns() - stopped_ns
             replica.cluster_clock.saw(term, min(now_ns + elapsed_ns, limit_ns))
+
+    def _may_skip_run(self) -> bool:
+        """Return whether a jump could end the grace of a cron run that may be waiting for its function's limit."""
+        machine = self._replica.machine
+        backlog = machine.tables.find(f"{CRON}/backlog") or ()  # the table is absent until cron is used
+        return any((CRON, f"grace/{order}") in machine.system.timer_places for _, _, order in backlog)
 
     def _limit_ns(self) -> float:
         """Return the latest cluster time to which the next start may jump."""

@@ -17,6 +17,8 @@ from tauraft.server.replica.applying import Applying
 from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.simulator.world import World
 from tauraft.storage.file_system import read_whole
+from tauraft_primitives.cron import messages as cron
+from tauraft_primitives.cron.specs import read_spec
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Acquire
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
@@ -217,6 +219,25 @@ async def set_a_timer_of_a_plugin(host: Host) -> None:
     await host.return_later(counts_s=20)
 
 
+async def leave_a_run_waiting(host: Host) -> None:
+    await _leave_a_run(host, grace_s=None, counts_s=None)
+
+
+async def leave_a_run_waiting_within_its_grace(host: Host) -> None:
+    await _leave_a_run(host, grace_s=30, counts_s=0)
+
+
+async def _leave_a_run(host: Host, grace_s: float | None, counts_s: float | None) -> None:
+    job = cron.Put("report/1", read_spec("@yearly"), cron.Policy(grace=grace_s), cron.Plan("report"), run_now=True)
+    async with host.script() as client:
+        await client.submit(job)
+    await host.stop()
+    await host.return_later(counts_s=counts_s)
+    async with host.script() as client:
+        assert [row.state for row in await client.query(cron.History(job.job))] == ["FIRED"]
+        await client.submit(cron.Delete(job.job, with_history=True))
+
+
 async def set_too_many_deadlines(host: Host) -> None:
     async with host.script() as client:
         for ttl in 10, 20, 30, 40:
@@ -243,6 +264,8 @@ STEPS = [
     leave_the_file_of_another_cluster,
     damage_the_file,
     set_a_timer_of_a_plugin,
+    leave_a_run_waiting,
+    leave_a_run_waiting_within_its_grace,
     set_too_many_deadlines,
 ]
 
