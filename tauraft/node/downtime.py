@@ -57,9 +57,13 @@ class Downtime:
 
     def _may_skip_run(self) -> bool:
         """Return whether a jump could end the grace of a cron run that may be waiting for its function's limit."""
-        machine = self._replica.machine
-        backlog = machine.tables.find(f"{CRON}/backlog") or ()  # the table is absent until cron is used
-        return any((CRON, f"grace/{order}") in machine.system.timer_places for _, _, order in backlog)
+        tables, timers = self._replica.machine.tables, self._replica.machine.system.timer_places
+        for job, order in tables.find(f"{CRON}/pending") or ():  # the table is absent until cron is used
+            if (CRON, f"grace/{order}") in timers:
+                row = tables[f"{CRON}/jobs"].get(job)  # a schedule with ``function=`` is in another table
+                if row is None or row.policy.overlap == "allow":
+                    return True
+        return False
 
     def _limit_ns(self) -> float:
         """Return the latest cluster time to which the next start may jump."""

@@ -150,6 +150,7 @@ async def stop_while_a_lock_is_held(host: Host) -> None:
 
 async def stop_during_the_replay(host: Host) -> None:
     """The entries that are not applied yet could open a session or set a timer."""
+    await host.pod.replica.compaction.take_soon()  # an unapplied change of membership would prevent the election
     await host.pod.kill()
     with patch.object(Applying, "apply"):
         host.pod.start()
@@ -219,23 +220,30 @@ async def set_a_timer_of_a_plugin(host: Host) -> None:
     await host.return_later(counts_s=20)
 
 
-async def leave_a_run_waiting(host: Host) -> None:
-    await _leave_a_run(host, grace_s=None, counts_s=None)
+async def leave_a_run_without_a_grace(host: Host) -> None:
+    assert await _leave_a_run(host, cron.Policy(), "report", counts_s=None) == "FIRED"
 
 
-async def leave_a_run_waiting_within_its_grace(host: Host) -> None:
-    await _leave_a_run(host, grace_s=30, counts_s=0)
+async def leave_a_run_that_cannot_wait_for_its_turn(host: Host) -> None:
+    assert await _leave_a_run(host, cron.Policy(grace=30), "", counts_s=None) == "SKIPPED"
 
 
-async def _leave_a_run(host: Host, grace_s: float | None, counts_s: float | None) -> None:
-    job = cron.Put("report/1", read_spec("@yearly"), cron.Policy(grace=grace_s), cron.Plan("report"), run_now=True)
+async def leave_runs_that_may_wait_for_their_turn(host: Host) -> None:
+    assert await _leave_a_run(host, cron.Policy(grace=30), "report", counts_s=0) == "FIRED"
+    assert await _leave_a_run(host, cron.Policy(grace=30, overlap="allow"), "", counts_s=0) == "FIRED"
+
+
+async def _leave_a_run(host: Host, policy: cron.Policy, function: str, counts_s: float | None) -> str:
+    """Stop while a cron run waits for a process, and return the run's state after the next start."""
     async with host.script() as client:
-        await client.submit(job)
+        await client.submit(cron.Put("job", read_spec("@yearly"), policy, cron.Plan(function), run_now=True))
     await host.stop()
     await host.return_later(counts_s=counts_s)
     async with host.script() as client:
-        assert [row.state for row in await client.query(cron.History(job.job))] == ["FIRED"]
-        await client.submit(cron.Delete(job.job, with_history=True))
+        [run] = await client.query(cron.History("job"))
+        await client.submit(cron.Delete("job", with_history=True))
+    await trio.sleep(10)  # the timer that reports a waiting run outlives it, and a later step counts the timers
+    return run.state
 
 
 async def set_too_many_deadlines(host: Host) -> None:
@@ -264,8 +272,9 @@ STEPS = [
     leave_the_file_of_another_cluster,
     damage_the_file,
     set_a_timer_of_a_plugin,
-    leave_a_run_waiting,
-    leave_a_run_waiting_within_its_grace,
+    leave_a_run_without_a_grace,
+    leave_a_run_that_cannot_wait_for_its_turn,
+    leave_runs_that_may_wait_for_their_turn,
     set_too_many_deadlines,
 ]
 
