@@ -61,7 +61,9 @@ class Downtime:
         for job, order in tables.find(f"{CRON}/pending") or ():  # the table is absent until cron is used
             if (CRON, f"grace/{order}") in timers:
                 row = tables[f"{CRON}/jobs"].get(job)  # a schedule with ``function=`` is in another table
-                if row is None or row.policy.overlap == "allow":
+                if row is None or job in tables[f"{CRON}/functions"]:
+                    return True
+                if row.policy.overlap != "forbid" or row.policy.misfire == "all":
                     return True
         return False
 

@@ -230,7 +230,16 @@ async def leave_a_run_that_cannot_wait_for_its_turn(host: Host) -> None:
 
 async def leave_runs_that_may_wait_for_their_turn(host: Host) -> None:
     assert await _leave_a_run(host, cron.Policy(grace=30), "report", counts_s=0) == "FIRED"
-    assert await _leave_a_run(host, cron.Policy(grace=30, overlap="allow"), "", counts_s=0) == "FIRED"
+    for policy in cron.Policy(grace=30, overlap="queue_one"), cron.Policy(grace=30, misfire="all"):
+        assert await _leave_a_run(host, policy, "", counts_s=0) == "FIRED"
+
+
+async def leave_a_run_of_a_shared_function(host: Host) -> None:
+    async with host.script() as client:
+        await client.submit(cron.Put("other", read_spec("@yearly"), plan=cron.Plan("job")))
+    assert await _leave_a_run(host, cron.Policy(grace=30), "", counts_s=0) == "FIRED"
+    async with host.script() as client:
+        await client.submit(cron.Delete("other"))
 
 
 async def _leave_a_run(host: Host, policy: cron.Policy, function: str, counts_s: float | None) -> str:
@@ -275,6 +284,7 @@ STEPS = [
     leave_a_run_without_a_grace,
     leave_a_run_that_cannot_wait_for_its_turn,
     leave_runs_that_may_wait_for_their_turn,
+    leave_a_run_of_a_shared_function,
     set_too_many_deadlines,
 ]
 
