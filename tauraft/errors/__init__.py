@@ -86,7 +86,10 @@ class InvalidNamespace(InvalidArgument):
 
 
 class InvalidOption(InvalidArgument):
-    """An option in a constructor, the environment or ``tauraft.toml`` is unknown or has an impossible value."""
+    """An option in a constructor, the environment or ``tauraft.toml`` is unknown or has an impossible value.
+
+    This error is also raised if a port is in use.
+    """
 
 
 class InvalidTimeout(InvalidArgument):
@@ -108,7 +111,7 @@ class InvalidSpec(InvalidArgument):
 
 
 class TooLarge(InvalidArgument):
-    """A name, value, row or answer exceeds its size limit. The command had no effect."""
+    """A name, value, batch, row or answer exceeds its size limit. The command had no effect."""
 
 
 class Refused(TauraftError):
@@ -147,7 +150,10 @@ class _Coded(Refused):
 
 
 class InvalidCommand(_Coded):
-    """The command is unknown or cannot be decoded, or it is part of a transaction and would have to wait."""
+    """The command or its plugin is unknown, or the command is malformed or would have to wait inside a transaction.
+
+    This error is also raised if this process has other types for a plugin than the cluster.
+    """
 
 
 class CompareFailed(_Coded):
@@ -206,7 +212,7 @@ class NoCandidate(_Coded):
 
 
 class MemberExists(_Coded):
-    """The group already has a member with the requested id."""
+    """The group already has a member with the requested id, perhaps a former one whose session has not ended yet."""
 
 
 class BrokenBarrier(_Coded):
@@ -248,7 +254,8 @@ class QuotaExceeded(_Coded):
 class CommandFailed(TauraftError):
     """A plugin's handler raised an unexpected exception. The command was rolled back on every replica.
 
-    The message includes the exception's text only if the caller's own process runs the node.
+    Each member logs the traceback. The message includes the exception's text only if the caller's own process runs the
+    node.
     """
 
 
@@ -339,14 +346,20 @@ class ForkedProcess(Shutdown):
 
 
 class SplitBrain(TauraftError):
-    """Two clusters with the same name both have data. ``clusters`` has their ids."""
+    """Two clusters with the same name both have data, and ``heal()`` was not told which to keep.
+
+    ``clusters`` has their ids.
+    """
 
     clusters: tuple[str, ...] = ()
     wire_attributes: ClassVar[tuple[str, ...]] = ("clusters",)
 
 
 class PluginMissing(TauraftError):
-    """The cluster runs a plugin that this process lacks. ``package`` is the package to install."""
+    """The cluster runs a plugin that this process lacks. ``package`` is the package to install.
+
+    If a command raises this error, the command has taken effect, but this process cannot read its answer.
+    """
 
     package: str = ""
     wire_attributes: ClassVar[tuple[str, ...]] = ("package",)

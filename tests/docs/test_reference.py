@@ -114,25 +114,25 @@ def test_every_other_variable_is_described() -> None:
     assert names == config.OTHER_VARIABLES | {"TAURAFT_ADDRESSES"}
 
 
-def test_every_error_is_documented_with_its_base_class_and_outcome() -> None:
-    described = [
-        [code(name), code(below), "unknown" if "may have taken effect" in what else "not-applied"]
-        for name, below, what in table(section(ERRORS, "All errors"))
-    ]
+def test_every_error_is_documented_with_its_code_and_outcome() -> None:
+    described = re.findall(r"autoexception:: tauraft\.(\w+)", (DOCS / "reference/api/errors.md").read_text("utf-8"))
     public = [
         kind
         for kind in vars(errors).values()
         if isinstance(kind, type) and issubclass(kind, errors.TauraftError) and not kind.__name__.startswith("_")
     ]
-    expected = [
-        [kind.__name__, next(base.__name__ for base in kind.__mro__[1:] if base in public), kind.outcome]
-        for kind in public
-        if kind is not errors.TauraftError
-    ]
-    assert described == expected
-    assert all(hasattr(tauraft, name) for name, _, _ in described)
+    assert sorted(described) == sorted(kind.__name__ for kind in public)
+    assert all(hasattr(tauraft, name) for name in described)
+    (outcome,) = [row[1] for row in table(ERRORS.read_text("utf-8")) if row[0] == "`outcome`"]
+    assert re.findall(r"`([A-Z]\w+)`", outcome) == [kind.__name__ for kind in public if kind.outcome == "unknown"]
     for kind in public[1:]:  # the page states that each code is derived from the class name
         assert kind.code == re.sub(r"(?<!^)(?=[A-Z])", "-", kind.__name__).lower()
+
+
+def test_the_errors_to_exempt_from_status_400_are_refusals() -> None:
+    (advice,) = [row[1] for row in table(section(ERRORS, "What to catch")) if row[0].startswith("`Refused`")]
+    exempt = re.findall(r"`(\w+)`", advice)
+    assert exempt and all(issubclass(getattr(tauraft, name), tauraft.Refused) for name in exempt)
 
 
 def test_the_exit_codes_of_the_cli_are_documented() -> None:
