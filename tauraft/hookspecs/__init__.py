@@ -200,6 +200,9 @@ def tauraft_discoverers(config: DiscoveryConfig) -> list[Discoverer]:  # type: i
 
     Called when a namespace starts, in the engine, where the discoverers also run. The start fails with
     ``InvalidOption`` if no plugin provides a name in ``discovery=``.
+
+    If a discoverer raises an exception, the node logs the error and retries with backoff. A new node that finds no
+    peers in the meantime may form a cluster of its own. Set the ``expect`` option to prevent that.
     """
 
 
@@ -248,8 +251,9 @@ def tauraft_authorize(
     called once for each name. If ``is_prefix`` is true, the request may touch all names that begin with ``name``. An
     empty prefix means that it may touch any name, as SQL does, or that its names are not known.
 
-    A watch is checked again before changes are sent to it. Each part of a transaction is checked separately. A refused
-    client gets ``Refused`` with the code ``not-authorized``, and no part of its request reaches the log.
+    A refused client gets ``Refused`` with the code ``not-authorized``, and no part of its request reaches the log. Each
+    part of a transaction is checked separately. A watch is checked again before changes are sent to it, and ends with
+    that error when the hook no longer allows it.
 
     Called in the engine for every message, by the member that the client is connected to. The leader also calls it for
     forwarded requests, with the client's peer id and rank, so install the plugin on all members.
@@ -316,7 +320,8 @@ def tauraft_http_routes() -> list[Route]:  # type: ignore[empty-body]
     """Return the plugin's routes for the JSON API, made with ``tauraft.http.expose`` or ``tauraft.http.route``.
 
     Called when the HTTP server of this process starts. The routes run in its event loop, and must not block. If this
-    hook fails, the error is logged and only this plugin's routes are missing.
+    hook fails, the error is logged and only this plugin's routes are missing. If a route exists already, the node logs
+    an error and serves the other routes.
     """
 
 
@@ -336,4 +341,6 @@ def tauraft_doctor(client: Client) -> Iterable[Finding]:  # type: ignore[empty-b
 
     Called by the command line, for installed plugins only. ``client`` is read-only and reads one node's local state, so
     it also works while the cluster has no leader. If this hook fails, the failure is reported as a finding.
+
+    The check may take up to 15 s. An urgent finding makes `tauraft doctor` exit with status 1.
     """

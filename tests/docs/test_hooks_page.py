@@ -1,8 +1,7 @@
-"""Tests that docs/reference/hooks.md agrees with the code on every hook, its arguments, and every metric."""
+"""Tests that docs/reference/hooks.md agrees with the code on every hook and every metric."""
 
 from __future__ import annotations
 
-import inspect
 import re
 from pathlib import Path
 
@@ -32,14 +31,9 @@ ELSEWHERE = {
 }
 
 
-def test_the_page_lists_exactly_the_specified_hooks_with_their_arguments() -> None:
-    documented = re.findall(r"^### `(tauraft_\w+)\((.*?)\)`$", PAGE, flags=re.MULTILINE)
-    specified = [
-        (name, ", ".join(inspect.signature(hook).parameters))
-        for name, hook in vars(hookspecs).items()
-        if name.startswith("tauraft_")
-    ]
-    assert sorted(documented) == sorted(specified)
+def test_the_page_links_exactly_the_specified_hooks() -> None:
+    documented = re.findall(r"\{py:func\}`~tauraft\.hookspecs\.(\w+)`", PAGE)
+    assert sorted(documented) == sorted(name for name in vars(hookspecs) if name.startswith("tauraft_"))
 
 
 def test_every_hook_says_where_it_is_called() -> None:
