@@ -59,7 +59,7 @@ def test_a_second_trouble_never_lifts_a_restriction():
 
 
 CAUSES = {
-    Trouble.DISK_FULL: lambda replica: setattr(replica, "_full", "/data"),
+    Trouble.DISK_FULL: lambda replica: setattr(replica._full_disk, "reason", "/data"),
     Trouble.SPLIT: lambda replica: replica.applying.compare_with_majority(Verdict(1, b"")),
     Trouble.PLUGIN_MISSING: lambda replica: replica.applying.stop(PluginMissing("it is not installed")),
     Trouble.RESYNCING: lambda replica: replica.applying.resync("tauraft.kv"),
