@@ -223,7 +223,7 @@ async def test_a_replica_that_drops_all_frames_causes_no_election_in_other_names
     others = [one for node in world.nodes for one in node.other_replicas]
     assert any(one.is_leader for one in leader.other_replicas)
     changes = [one.leader_changes for one in others]
-    monkeypatch.setattr(replica_of(followers_of(world, leader)[0]), "_take_frame", lambda *arguments: None)
+    monkeypatch.setattr(replica_of(followers_of(world, leader)[0]).inbox, "_take_frame", lambda *arguments: None)
     await trio.sleep(4 * TIMING.election_s)
     assert changes == [one.leader_changes for one in others]
 

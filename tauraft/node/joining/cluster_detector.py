@@ -71,7 +71,7 @@ class ClusterDetector:
         self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
         self._successors: dict[bytes, int] = {}  # the number of leader changes when each id was announced
         formation.met_another = self._was_greeted
-        replica.heard_unknown_member = self._heard_unknown_member
+        replica.inbox.heard_unknown_member = self._heard_unknown_member
 
     async def run(self) -> None:
         pause_s = FIRST_PAUSE_S

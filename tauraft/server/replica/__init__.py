@@ -9,7 +9,7 @@ delegates to these packages and modules:
 - Saving work in idle namespaces: ``idle/``.
 - Turning commands into log entries: ``authority``, ``proposing/``.
 - Applying entries and serving reads: ``applying``, ``long_apply``, ``result_check``, ``reads``.
-- Messages between members: ``wire``.
+- Messages between members: ``wire``, ``inbox``.
 - The log and snapshots: ``stored_log``, ``full_disk``, ``snapshots/``.
 - The leader's work: ``leadership``, ``heartbeats``, ``clock``.
 - Detecting untrustworthy peers and disks: ``member_filter``, ``disk_trust``, ``lost_tail``.
