@@ -219,7 +219,7 @@ class PluginReset:
         async def replay(lenient: LenientRegistry) -> tuple[Machine, bool]:
             stopped = await self._load(lenient, log, saved, directory, newest)
             machine, stopped.dropped = stopped.machine, names
-            machine.entries_after = partial(_read_after, log)  # to name an edit of another plugin
+            machine.manifest.entries_after = partial(_read_after, log)  # to name an edit of another plugin
             if machine.successor is None and machine.paused in names:
                 machine.activation.abandon_migration(machine.paused)  # a stand-in cannot continue it
             for _ in stopped.replay(has_other_code=lambda: lenient.decoded > 0):

@@ -1,8 +1,8 @@
 """The replicated state, and how committed log entries change it: commands, sessions, timers and digests.
 
 Everything in this package is deterministic, so all replicas reach the same state. Start with ``apply``. The loose
-modules are what every entry needs: the runner, the clocks and timers, the quota, snapshots and digests. The other
-features are in ``sessions/``, ``handlers/``, ``upgrades/`` and ``replay/``.
+modules are what every entry needs: the runner, the clocks and timers, the quota, the manifest, snapshots and digests.
+The other features are in ``sessions/``, ``handlers/``, ``upgrades/`` and ``replay/``.
 """
 
 from tauraft.server.state_machine.apply import Machine

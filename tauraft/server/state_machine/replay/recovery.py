@@ -162,8 +162,8 @@ class RecoveryMachine(Machine):
     def drop_left_out(self) -> None:
         """Delete the plugins in ``without`` with their data. The new cluster may activate them again."""
         for name in sorted(self.without & self._fsms.keys()):
-            self._retire(Retire(name))
-            self._resume(Resume(name))
+            self.manifest.retire(Retire(name))
+            self.manifest.resume(Resume(name))
 
     def adopt(self, state: PreparedState) -> list[Any]:
         before = super().adopt(state)

@@ -10,7 +10,7 @@ Such a test run is called a *trial*. Heartbeats and commands continue while a re
 - The replica proposes the result, a digest or an error, and repeats the proposal until it is committed.
 
 ``judge`` combines the results of all voters. ``replica.maintenance.upgrades`` decides when a version is tried or
-activated, and ``server.state_machine.apply`` records trials in the replicated state.
+activated, and ``server.state_machine.manifest`` records trials in the replicated state.
 
 A cluster skips a version only if the members do not have it, or if its trial has failed (SAFETY 66). The new version
 must then do the work of the skipped ones. A trial checks that by running the skipped versions' ``upgrade`` methods on
@@ -104,7 +104,7 @@ class Trials:
         self._has_begun = trio.Event()
         self._results: dict[str, VersionTried] = {}  # for the newest trial of each plugin
         self._dropped: list[Table[Any, Any]] = []
-        machine.on_trial, machine.activation.on_dropped = self._begin, self._free_later
+        machine.manifest.on_trial, machine.activation.on_dropped = self._begin, self._free_later
 
     def result(self, fsm_name: str, number: int) -> VersionTried | None:
         """Return this replica's result from a dry run of a plugin upgrade, or None if it has no result yet.

@@ -85,7 +85,7 @@ def test_a_new_trial_begins_unless_an_operator_has_abandoned_that_version(failur
     replica.system(replace(commands[1], failure=failure))
     finish(replica)
     trials = []
-    replica.machine.on_trial = trials.append
+    replica.machine.manifest.on_trial = trials.append
     replica.system(TryVersion(NAME, version, commands[1].digest))
     assert bool(trials) == is_tried
 

@@ -1,0 +1,211 @@
+"""Keeps the cluster's manifest, which records the cluster level and the version and state of each plugin.
+
+It runs the system commands that describe, try, suspend, resume and retire plugins. Before an entry is applied, it checks
+that this process can run the versions that the entry activates (SAFETY 27). ``upgrades/`` does the activation itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from tauraft.core import Entry, EntryKind
+from tauraft.fsm.declarations.attributes import own_tables, use_table
+from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, BELOW_LEVEL_5
+from tauraft.protocol.system import Activate, Describe, Resume, Retire, Suspend, TryVersion, VersionTried
+from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.batch import Batch, decode_batch
+from tauraft.server.state_machine.logged_commands import read_command
+from tauraft.server.state_machine.notifications import Notifications
+from tauraft.server.state_machine.postponed import PostponedWork
+from tauraft.server.state_machine.runner import Runner
+from tauraft.server.state_machine.sessions.answers import Answers
+from tauraft.server.state_machine.tables import ActiveVersion, StoredSchema, Trial
+from tauraft.server.state_machine.unknown import Unknown
+from tauraft.server.state_machine.upgrades.activation import ABANDONED, Activation
+from tauraft.server.state_machine.upgrades.plugin_schemas import after_describing
+from tauraft.util.names import SYSTEM
+
+_ACTIVATES = Activate.tag.encode()  # every ``Activate`` payload contains these bytes, and few other payloads do
+_DESCRIBES = Describe.tag.encode()
+
+
+class PluginManifest:
+    """Changes the system's records of the plugins, and checks them against the code that this process has."""
+
+    def __init__(
+        self,
+        runner: Runner,
+        answers: Answers,
+        postponed: PostponedWork,
+        notifications: Notifications,
+        activation: Activation,
+    ) -> None:
+        self._runner, self._answers, self._postponed = runner, answers, postponed
+        self._notifications, self._activation = notifications, activation
+        self._registry, self._tables = runner.registry, runner.tables
+        self._system, self._timers = runner.system, runner.timers
+        # Called when a ``TryVersion`` command is applied.
+        self.on_trial: Callable[[TryVersion], object] = lambda command: None
+        # Returns some log entries that follow an index. They may be uncommitted, so they only serve to word an error.
+        self.entries_after: Callable[[int], Sequence[Entry]] = lambda index: ()
+
+    def must_have_plugins(self, batch: Batch, index: int) -> None:
+        """Raise ``PluginMissing`` if this entry activates a plugin version or schema that this process cannot run."""
+        for item in batch.items:
+            if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
+                self._check_activations(batch, index)
+                break
+
+    def _check_activations(self, batch: Batch, index: int) -> None:
+        versions = {name: row.version for name, row in self._system.manifest.items()}
+        schemas: dict[str, StoredSchema | None] = dict(self._system.schemas)
+        for session, _, _, _, payload, *_ in batch.items:
+            is_relevant = not session and (_ACTIVATES in payload or _DESCRIBES in payload)
+            command = self._registry.decode(payload) if is_relevant else None
+            if isinstance(command, Activate) and versions.get(command.fsm_name, 0) < command.version:
+                wanted = command.fsm_name, command.version, command.digest
+                schema = self._schema_after(command, batch, index) if self._registry.is_edited(*wanted) else None
+                self._registry.must_run(*wanted, command.package, schema)
+                versions[command.fsm_name] = command.version
+            elif isinstance(command, Describe) and versions.get(command.fsm_name) == command.version:
+                stored = schemas[command.fsm_name] = after_describing(schemas.get(command.fsm_name), command)
+                if stored is not None and not isinstance(self._runner.fsms.get(command.fsm_name), Unknown):
+                    self._registry.must_match(command.fsm_name, stored)
+
+    def must_resume_migration(self) -> None:
+        """Raise ``PluginMissing`` if the paused plugin's migration needs classes without which the state was loaded."""
+        name = self._runner.paused
+        row = self._system.migrations[name]
+        if row.postponed is None and not row.trial:
+            for version in (self._system.manifest[name], row):
+                self._registry.must_run(name, version.version, version.digest, version.package)
+
+    def _schema_after(self, activation: Activate, batch: Batch, index: int) -> bytes | None:
+        """Return the schema that the log stores soon after ``activation``, which is in the entry ``index``, or None."""
+        wanted = activation.fsm_name, activation.version
+        later = [decode_batch(entry.data) for entry in self.entries_after(index) if entry.kind is EntryKind.BATCH]
+        for session, _, _, _, payload, *_ in [item for one in (batch, *later) for item in one.items]:
+            command = read_command(self._runner, payload) if not session and _DESCRIBES in payload else None
+            if isinstance(command, Describe) and (command.fsm_name, command.version) == wanted:
+                return command.schema
+        return None
+
+    def describe(self, command: Describe) -> None:
+        """Store the schema of a plugin's active version."""
+        name, schemas = command.fsm_name, self._system.schemas
+        active = self._system.manifest.get(name)
+        if active is not None and active.version == command.version:
+            row = after_describing(schemas.get(name), command)
+            if row is not None and row != schemas.get(name):
+                self._runner.in_own_scope(lambda: schemas.__setitem__(name, row))
+
+    def raise_level(self, level: int) -> None:
+        """Raise the cluster level, with effect from the rest of this entry."""
+        runner = self._runner
+        if level <= runner.level:
+            return  # a duplicate proposal
+        runner.revision += 1
+        row = ActiveVersion(level, levels.DIGEST, "tauraft")
+        runner.in_own_scope(lambda: self._system.manifest.__setitem__(SYSTEM, row))
+        before, runner.level = runner.level, level
+        BELOW_LEVEL_4.set(level < levels.IGNORES_IDENTITY)  # for the rest of this entry
+        BELOW_LEVEL_5.set(level < levels.INDEXES_SKIP_NONE)
+        if level >= levels.KEEPS_SCHEMAS:
+            BELOW_LEVEL_3.set(False)  # for the rest of this entry; ``Machine.apply`` restores it
+            for fsm in runner.fsms.values():
+                for name, table in own_tables(fsm).items():
+                    # Undo any replacement of a table, which handlers could do below level 3.
+                    use_table(fsm, name, table)
+        self._notifications.tell_level(before)
+
+    def suspend(self, command: Suspend) -> None:
+        """Suspend a plugin, unless another version has become active meanwhile."""
+        active = self._system.manifest.get(command.fsm_name)
+        if active is None or active.version != command.version or active.suspended:
+            return
+        self._runner.revision += 1
+        suspended = replace(active, suspended=command.why)
+        self._runner.in_own_scope(lambda: self._system.manifest.__setitem__(command.fsm_name, suspended))
+        row = self._system.migrations.get(command.fsm_name)
+        if row is not None and row.postponed is None:  # the migration itself may be what differs between the replicas
+            self._activation.abandon_migration(command.fsm_name)
+            self._activation.note_failed(
+                Activate(command.fsm_name, row.version, row.digest), "the plugin was suspended meanwhile"
+            )
+
+    def retire(self, command: Retire) -> None:
+        """Delete a plugin with its rows, and record that it must not be activated again."""
+        runner = self._runner
+        name = command.fsm_name
+        fsm = runner.fsms.get(name)
+        if fsm is None:
+            return
+        runner.revision += 1
+        self._activation.abandon_migration(name)
+        runner.fsms = {other: active for other, active in runner.fsms.items() if other != name}
+        runner.handlers.clear()
+        self._tables.consist_of([table for table in self._tables if table.owner != name])
+        self._forget_plugin(name)
+        runner.in_own_scope(lambda: self._system.retired.__setitem__(name, fsm.version))
+        self._activation.reshaped.append(name)
+        self._answers.end_waits(name, (), "the plugin was retired")
+        self._answers.deliver_effects()
+
+    def _forget_plugin(self, name: str) -> None:
+        """Delete a plugin's system records: its version, trial, schema, timers and queued handler calls."""
+        system = self._system
+        self._activation.abandon_migration(name)
+
+        def forget() -> None:
+            system.manifest.pop(name, None)
+            system.trials.pop(name, None)
+            system.schemas.pop(name, None)
+            for place in [place for place, call in system.missed_calls.items() if call.fsm == name]:
+                del system.missed_calls[place]
+            if name == self._runner.paused:
+                self._postponed.forget_calls()
+            for (_, key), _ in list(system.timer_places.under(name)):
+                self._timers.cancel(name, key)
+
+        self._runner.in_own_scope(forget)
+
+    def resume(self, command: Resume) -> None:
+        """End a plugin's suspension or retirement."""
+        runner = self._runner
+        active = self._system.manifest.get(command.fsm_name)
+        if command.fsm_name in self._system.retired:
+            runner.revision += 1
+            runner.in_own_scope(lambda: self._system.retired.pop(command.fsm_name))
+        if active is None or not active.suspended:
+            return
+        runner.revision += 1
+        running = replace(active, suspended="")
+        runner.in_own_scope(lambda: self._system.manifest.__setitem__(command.fsm_name, running))
+        self._notifications.tell_missed(runner.fsms[command.fsm_name])
+
+    def begin_trial(self, command: TryVersion) -> None:
+        """Record that the members are to try a plugin's next version."""
+        runner = self._runner
+        active = self._system.manifest.get(command.fsm_name)
+        if active is None:  # the plugin has no rows to migrate, so the leader activates it without a trial
+            runner.in_own_scope(lambda: self._system.trials.pop(command.fsm_name, None))
+            return
+        if active.version >= command.version or command.fsm_name == runner.paused:
+            return
+        earlier = self._system.trials.get(command.fsm_name)
+        if earlier is not None and earlier.failure == ABANDONED and command.version <= earlier.version:
+            return
+        runner.revision += 1
+        trial = Trial(command.version, command.digest, runner.revision)
+        runner.in_own_scope(lambda: self._system.trials.__setitem__(command.fsm_name, trial))
+        self.on_trial(command)
+
+    def note_tried(self, command: VersionTried) -> None:
+        """Record one member's result of the current trial."""
+        trial = self._system.trials.get(command.fsm_name)
+        if trial is None or trial.number != command.number:
+            return  # a newer trial has begun
+        self._runner.revision += 1
+        told = trial.with_result(command)
+        self._runner.in_own_scope(lambda: self._system.trials.__setitem__(command.fsm_name, told))
