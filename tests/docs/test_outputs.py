@@ -166,7 +166,7 @@ FATAL_ENTRY = "the process ran out of memory"
 UNMARKED_TEXT = [
     ("docs/reference/recovery-details.md", FATAL_ENTRY),  # test_a_crashed_node_reports_what_the_page_shows
     ("docs/integrations/libp2p.md", "b'hello'"),  # tests/examples/test_libp2p_host.py
-    ("docs/reference/members.md", "<data dir>/"),  # not an output: a diagram
+    ("docs/internals/log-and-disks.md", "<data dir>/"),  # not an output: a diagram
     ("docs/start/tutorial.md", "kill -9 <"),  # not an output: a command with a placeholder
 ]
 LANGUAGES_OF_SOURCE_CODE = {"python", "sql", "toml", "ini", "nginx", "haproxy", "yaml", "js"}
