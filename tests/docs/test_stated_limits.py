@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import closing
 from datetime import UTC, datetime
+from pathlib import Path
 from queue import SimpleQueue
+from typing import Literal
 
 import anyio
 import pytest
@@ -65,3 +68,27 @@ async def test_after_a_failed_anyio_task_group_a_loss_during_sync_to_async_raise
                     await sync_to_async(is_over.wait, thread_sensitive=False)(30)
                 finally:
                     is_over.set()
+
+
+@pytest.mark.parametrize(("reentrant", "is_admitted"), [("task", False), ("thread", True)])
+def test_only_a_lock_that_is_reentrant_by_thread_admits_a_second_run_until_complete(
+    reentrant: Literal["task", "thread"], is_admitted: bool
+) -> None:
+    """A notebook runs a cell that uses ``await`` in a task of its own, in the same way."""
+
+    async def try_acquire() -> tauraft.Hold | None:
+        return cluster.lock("x", reentrant=reentrant).try_acquire()
+
+    with tauraft.Cluster("/raft/cells", storage="memory") as cluster, closing(asyncio.new_event_loop()) as loop:
+        assert loop.run_until_complete(try_acquire()) is not None
+        assert (loop.run_until_complete(try_acquire()) is not None) == is_admitted
+
+
+def test_a_lock_with_a_fixed_ttl_ends_with_its_script_but_once_lasts_for_its_ttl(tmp_path: Path) -> None:
+    def script() -> tauraft.Cluster:
+        return tauraft.Cluster("/raft/hourly", data_dir=tmp_path / "node", expect=1)
+
+    for run in ("first", "second"):
+        with script() as cluster:
+            assert cluster.lock("report", ttl=3600, renew=False).try_acquire() is not None
+            assert cluster.once("report", ttl=3600).run(lambda turn, run=run: run) == b"first"
