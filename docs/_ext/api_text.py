@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from enum import Enum
-from typing import Any
+from typing import Any, Literal, get_origin
 
 from api_names import called, definitions, methods, public, shared_with_cluster, twin
+from api_origins import has_private_constructor, origin
 from docutils import nodes
 from sphinx.application import Sphinx
 from sphinx.ext.napoleon import Config
@@ -29,19 +31,33 @@ class _Unquoted(str):
         return str(self)
 
 
+def _as_shown(annotation: str, owner: Any) -> _Unquoted:
+    """Spell out each private alias of a ``Literal``, because a reader could not look up its values."""
+    names = vars(sys.modules[owner.__module__])
+
+    def spell_out(word: re.Match[str]) -> str:
+        alias = names.get(word[0])
+        is_private_literal = get_origin(alias) is Literal and not called(word[0])
+        return repr(alias).removeprefix("typing.") if is_private_literal else word[0]
+
+    return _Unquoted(re.sub(r"\w+", spell_out, annotation))
+
+
 def _signature(
     app: Sphinx, what: str, name: str, value: Any, options: Any, found: str | None, *_: Any
 ) -> tuple[str, str] | None:
     """Show annotations as the source spells them, because autodoc would expand each type alias."""
     if found is None or what not in ("class", "exception", "function", "method"):
         return None
+    if has_private_constructor(name):
+        return "", ""
     try:
         signature = inspect.signature(value)
     except (TypeError, ValueError):
         return None
     shown = [
         one.replace(
-            annotation=_Unquoted(one.annotation) if isinstance(one.annotation, str) else one.annotation,
+            annotation=_as_shown(one.annotation, value) if isinstance(one.annotation, str) else one.annotation,
             # The ``repr`` of a function or a sentinel is not Python, so Sphinx could not parse the signature.
             default=_Unquoted("...") if one.default is not one.empty and "<" in repr(one.default) else one.default,
         )
@@ -61,7 +77,11 @@ def _docstring(app: Sphinx, what: str, name: str, value: Any, options: Any, line
             text = f"    {short} = {source}"
     elif text.startswith(f"{short}("):  # ``dataclass`` generated this docstring
         text = ""
-    blocks = _as_rst(text) + (_relatives(name, value) if what in ("class", "exception") else [])
+    blocks = [block if block.startswith("    ") else _link_exceptions(block, name) for block in _as_rst(text)]
+    if sentence := origin(name):
+        blocks.insert(1, sentence)
+    if what in ("class", "exception"):
+        blocks += _relatives(name, value)
     lines[:] = [*"\n\n".join(blocks).splitlines(), ""]
 
 
@@ -76,6 +96,19 @@ def _as_rst(text: str) -> list[str]:
             continue
         blocks.append(block[:-1] if block.endswith("::") else block)
     return blocks
+
+
+def _link_exceptions(block: str, described: str) -> str:
+    """Turn the name of each public exception into a link, except in the description of that exception itself."""
+
+    def link(literal: re.Match[str]) -> str:
+        for name in called(literal[1].removeprefix("tauraft.")):
+            kind = public()[name]
+            if inspect.isclass(kind) and issubclass(kind, BaseException) and kind is not public().get(described):
+                return f":py:exc:`{literal[1]} <{name}>`"
+        return literal[0]
+
+    return re.sub(r"``(.+?)``", link, block, flags=re.DOTALL)
 
 
 def _relatives(name: str, kind: type) -> list[str]:

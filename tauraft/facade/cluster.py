@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from tauraft.node.host import NodeHost
 
 R = TypeVar("R")
-Path: TypeAlias = str | os.PathLike[str]
-Keys: TypeAlias = bytes | Sequence[bytes]
 ClusterState: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candidate", "learner", "standby"]
 
 
@@ -456,7 +454,7 @@ class AsyncCluster(AsyncAdministration):
         self,
         namespace: str,
         *,
-        data_dir: Path | None = UNSET,
+        data_dir: str | os.PathLike[str] | None = UNSET,
         preset: Literal["local", "regional", "global"] = UNSET,
         storage: Literal["segment", "memory"] | str = UNSET,
         listen: str | Sequence[str] = UNSET,
@@ -470,8 +468,8 @@ class AsyncCluster(AsyncAdministration):
         bootstrap_timeout: float | timedelta | None = UNSET,
         bootstrap_threshold: float = UNSET,
         force_bootstrap: bool = UNSET,
-        encryption_key: Keys | None = UNSET,
-        key_file: Path | None = UNSET,
+        encryption_key: bytes | Sequence[bytes] | None = UNSET,
+        key_file: str | os.PathLike[str] | None = UNSET,
         allow: str | Sequence[str] = UNSET,
         join_token: str | None = UNSET,
         insecure: bool = UNSET,
@@ -480,7 +478,7 @@ class AsyncCluster(AsyncAdministration):
         timeout: float | timedelta = UNSET,
         shutdown_timeout: float | timedelta = UNSET,
         lease_reads: bool = UNSET,
-        snapshot_dir: Path | None = UNSET,
+        snapshot_dir: str | os.PathLike[str] | None = UNSET,
         history_bytes: int = UNSET,
         sql_memory_bytes: int = UNSET,
         on_close: Literal["stay", "leave"] = UNSET,
@@ -489,7 +487,7 @@ class AsyncCluster(AsyncAdministration):
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: str | Sequence[str] = UNSET,
-        backup_url: Path | None = UNSET,
+        backup_url: str | os.PathLike[str] | None = UNSET,
         backup_interval: float | timedelta = UNSET,
         backup_keep: int = UNSET,
         disposable: bool = UNSET,
@@ -670,20 +668,20 @@ class AsyncNode:
     def __init__(
         self,
         *,
-        data_dir: Path,
+        data_dir: str | os.PathLike[str],
         preset: Literal["local", "regional", "global"] = UNSET,
         listen: str | Sequence[str] = UNSET,
         peers: str | Sequence[str] = UNSET,
         discovery: str | Sequence[str] = UNSET,
-        encryption_key: Keys | None = UNSET,
-        key_file: Path | None = UNSET,
+        encryption_key: bytes | Sequence[bytes] | None = UNSET,
+        key_file: str | os.PathLike[str] | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
         switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: str | Sequence[str] = UNSET,
-        backup_url: Path | None = UNSET,
+        backup_url: str | os.PathLike[str] | None = UNSET,
         backup_interval: float | timedelta = UNSET,
         backup_keep: int = UNSET,
     ) -> None:
@@ -796,9 +794,9 @@ class AsyncClient(AsyncAdministration):
         namespace: str,
         addresses: str | Sequence[str] = UNSET,
         *,
-        data_dir: Path | None = UNSET,
-        encryption_key: Keys | None = UNSET,
-        key_file: Path | None = UNSET,
+        data_dir: str | os.PathLike[str] | None = UNSET,
+        encryption_key: bytes | Sequence[bytes] | None = UNSET,
+        key_file: str | os.PathLike[str] | None = UNSET,
         insecure: bool = UNSET,
         session_ttl: float | timedelta = UNSET,
         stale: bool = UNSET,

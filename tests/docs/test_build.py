@@ -38,6 +38,7 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     }
     check_every_public_name_has_an_anchor(built)
     check_the_search_omits_the_internals(built)
+    check_the_description_of_lock(built)
     api = "".join(text_of(page) for page in built.glob("reference/api/*.html")).replace("\n", "")
     exported = [name for room in tauraft._EXPORTS.values() for name in room]
     missing = [name for name in exported if not name.startswith("Async") and name not in api]
@@ -45,6 +46,7 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     for entry in ("Enqueue(", "Resync(", "acquire_hold(", "TauraftBackend(", "Name = Annotated[", "PAGE_BYTES = "):
         assert entry in api
     assert " at 0x" not in api
+    assert "backup_url: str | os.PathLike[str] | None" in api and "health: Literal[" in api
     changelog = (built / "reference/changelog.html").read_text(encoding="utf-8")
     assert "Safety fixes" in changelog and 'href="guarantees.html#after-a-loss"' in changelog
     assert "tauraft lock break" in text_of(built / "reference/cli.html")
@@ -67,6 +69,15 @@ def check_every_public_name_has_an_anchor(built: Path) -> None:
     }
     missing = sorted(name for name in expected if links.get(name) not in anchors)
     assert missing == [], "add these names to a page in docs/reference/api"
+
+
+def check_the_description_of_lock(built: Path) -> None:
+    page = (built / "reference/api/locks.html").read_text(encoding="utf-8")
+    signature, _, text = page.partition('id="tauraft.Lock"')[2].partition("</dt>")
+    introduction = text.partition("<dl")[0]
+    assert "holder" not in signature
+    assert 'href="cluster.html#tauraft.Cluster.lock"' in introduction
+    assert 'href="errors.html#tauraft.LockLost"' in introduction
 
 
 def check_the_search_omits_the_internals(built: Path) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import re
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, is_dataclass
+from operator import attrgetter
 
 import tauraft
 from tauraft import config, errors
@@ -52,6 +53,29 @@ def test_every_option_is_documented_with_its_default_and_the_classes_that_accept
 def test_the_api_reference_lists_every_public_module() -> None:
     text = "".join(page.read_text("utf-8") for page in (DOCS / "reference/api.md", *DOCS.glob("reference/api/*.md")))
     assert sorted(re.findall(r"module(?:::|\}) (\S+)", text)) == sorted(MODULES)
+
+
+def test_the_api_reference_hides_each_constructor_that_needs_a_private_object() -> None:
+    hides = load_extension("api_origins").has_private_constructor
+    shown = [
+        name
+        for name in dir(tauraft)
+        if inspect.isclass(kind := getattr(tauraft, name))
+        and inspect.isfunction(kind.__init__)
+        and not is_dataclass(kind)
+        and {"holder", "caller", "cluster", "tenure"} & inspect.signature(kind).parameters.keys()
+        and not hides(f"tauraft.{name.removeprefix('Async')}")
+    ]
+    assert shown == ["AsyncHold", "Hold"], "say in docs/_ext/api_origins.py where to get the others"
+
+
+def test_each_member_that_the_api_reference_names_as_an_origin_provides_that_class() -> None:
+    attributes = {"RwLock.read", "RwLock.write", "Session.lost"}  # these have no annotation
+    for name, members in load_extension("api_origins").RETURNED_BY.items():
+        for member in set(members) - attributes - {"KV.batch"}:  # a batch comes from a context manager
+            found = attrgetter(member)(tauraft)
+            returned = getattr(found, "fget", found).__annotations__["return"]
+            assert re.search(rf"\b{name}\b", returned), member
 
 
 def test_every_public_class_and_method_has_a_docstring() -> None:

@@ -84,6 +84,7 @@ def test_only_a_lock_that_is_reentrant_by_thread_admits_a_second_run_until_compl
         assert (loop.run_until_complete(try_acquire()) is not None) == is_admitted
 
 
+@pytest.mark.slow
 def test_a_lock_with_a_fixed_ttl_ends_with_its_script_but_once_lasts_for_its_ttl(tmp_path: Path) -> None:
     def script() -> tauraft.Cluster:
         return tauraft.Cluster("/raft/hourly", data_dir=tmp_path / "node", expect=1)
