@@ -338,3 +338,28 @@ async def test_a_watcher_that_catches_up_gets_no_changes_of_other_tables() -> No
     served.write(Draft("a"), Pin("b", ""))
     served.catch_up()
     assert [key for _, key in served.events[number]] == ["b"]
+
+
+@pytest.mark.slow
+def test_a_write_of_many_keys_costs_their_square_with_a_watch_on_each_but_not_with_one_on_their_prefix(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """docs/reference/client-limits.md states this limit, and the way around it."""
+    monkeypatch.setattr(watch_service, "TOLD_AT_ONCE", 10)
+
+    def story(keys: int, is_each_watched: bool, served: Served) -> int:
+        served.watch("a/", "a0")
+        served.write(PinMany("a/", keys, "old"))
+        served.catch_up()
+        if is_each_watched:
+            for _, key in served.events[1]:
+                served.watch(key, key)
+        served.catch_up()
+        served.events.clear()
+        served.apply(PinMany("a/", keys, "new"))
+        lines = lines_of(served.service.applied, served.catch_up)
+        assert sum(map(len, served.events.values())) == keys * (1 + is_each_watched)
+        return lines
+
+    assert run(partial(story, 300, True)) > 25 * run(partial(story, 30, True))
+    assert run(partial(story, 300, False)) < budget(10) * run(partial(story, 30, False))
