@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -17,6 +17,8 @@ from tauraft.util import system
 
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client, Cluster
+
+C = TypeVar("C", bound="Cluster | Client")
 
 
 @contextmanager
@@ -33,7 +35,6 @@ def long_running(
     ``interrupt`` is called if work is still running after ``shutdown_timeout``. The session lasts until it returns, so it
     can tell the work to stop and wait for its cleanup.
     """
-    from tauraft.cli.commands.up import closed_at_end
     from tauraft.cli.signals import ended_by_signals
     from tauraft.cli.systemd import supervised
 
@@ -53,6 +54,17 @@ def long_running(
             else:
                 with supervised(lambda: None):
                     threading.Event().wait()
+
+
+@contextmanager
+def closed_at_end(cluster: C) -> Iterator[C]:
+    """Close ``cluster`` when the block exits. Raise ``Shutdown`` if its final backup fails, which sets the exit code."""
+    try:
+        yield cluster
+    finally:
+        cluster.close()
+        if (failure := cluster._caller.backup_failure) is not None:
+            raise failure
 
 
 @contextmanager

@@ -112,7 +112,7 @@ class LiveRecovery:
         return await _beside(notice_cancellation, partial(self._node.run_in_thread, lambda: trio.run(recover)))
 
     async def _recover(self) -> dict[str, Any]:
-        from tauraft.node import new_cluster  # it imports the host, which imports this module
+        from tauraft.node import new_cluster  # few processes need it, so it is not imported at the start
 
         node, options, arguments = self._node, self._options, self._arguments
         old = await new_cluster.read_disk(node, options)

@@ -145,7 +145,8 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
 READ_MIGRATIONS = """
 import json, sys, trio
 from tauraft.config import cluster_options
-from tauraft.node.new_cluster import read_disk, stopped_node
+from tauraft.node.new_cluster import read_disk
+from tauraft.node.stopped_node import stopped_node
 
 for directory in sys.argv[1:]:
     options = cluster_options("/raft/kept", {"data_dir": directory})

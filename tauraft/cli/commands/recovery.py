@@ -559,7 +559,7 @@ def _on_stopped_node(
     import trio
 
     from tauraft.config import cluster_options
-    from tauraft.node.new_cluster import stopped_node
+    from tauraft.node.stopped_node import stopped_node
 
     given = {"plugins": loaded(plugins), **({} if target.data_dir is None else {"data_dir": target.data_dir})}
     # The application may pass the other options of a disposable replica as arguments, and none of them matters here.

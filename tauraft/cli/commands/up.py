@@ -10,9 +10,7 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import click
 
@@ -20,15 +18,11 @@ from tauraft.cli import Target, pass_target
 from tauraft.cli.http_server import http_options, pop_http_options, served
 from tauraft.cli.output import discard_output
 from tauraft.cli.plugins import loaded, plugin_option
+from tauraft.cli.services import closed_at_end
 from tauraft.cli.signals import ended_by_signals
 from tauraft.cli.systemd import supervised
 from tauraft.limits import MIB
 from tauraft.util import system
-
-if TYPE_CHECKING:
-    from tauraft.facade._blocking.cluster import Client, Cluster
-
-C = TypeVar("C", bound="Cluster | Client")
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # constants from glibc's malloc.h
 
@@ -118,17 +112,6 @@ def up(target: Target, /, namespace_argument: str | None, plugins: tuple[str, ..
             return_free_memory()
             with supervised(cluster.check_thread):
                 cluster.wait_until_stopped()
-
-
-@contextmanager
-def closed_at_end(cluster: C) -> Iterator[C]:
-    """Close ``cluster`` when the block exits. Raise ``Shutdown`` if its final backup fails, which sets the exit code."""
-    try:
-        yield cluster
-    finally:
-        cluster.close()
-        if (failure := cluster._caller.backup_failure) is not None:
-            raise failure
 
 
 def give_back_freed_memory() -> None:

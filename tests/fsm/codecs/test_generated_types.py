@@ -17,6 +17,7 @@ from tauraft.config import cluster_options
 from tauraft.fsm import TableName
 from tauraft.fsm.declarations.flaws import flaws_of
 from tauraft.node import new_cluster
+from tauraft.node.stopped_node import stopped_node
 from tauraft.storage.backup_file import BackupFile
 from tauraft.testing import check_fsm, fsm_check
 from tests.fsm.codecs.generated_types import Case, Generator, canonical, shows
@@ -107,7 +108,7 @@ def restore(path, options):
             node, options, await new_cluster.read_backup(node, options, BackupFile(str(path)), ())
         )
 
-    with new_cluster.stopped_node(options) as node:
+    with stopped_node(options) as node:
         trio.run(run, node)
 
 
