@@ -26,7 +26,7 @@ from starlette.routing import Route
 from tauraft.console.blocks import Block, Cell, Facts, Link, Note
 from tauraft.console.contributions import pages_of, plotted_metrics_of
 from tauraft.console.frame import FILES, contents, door, framed, moment_of
-from tauraft.console.html import ROOT, Place, Writer
+from tauraft.console.html import ROOT, Location, Writer
 from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
@@ -116,7 +116,7 @@ class Console:
         visitor = await self._visitor(request)
         now = datetime.fromtimestamp(self._clock(), UTC)
         may_change = visitor is not None and visitor.is_operator and not parameters.get("at")
-        writer = Writer(Place(page.name, parameters, may_change, now))
+        writer = Writer(Location(page.name, parameters, may_change, now))
         try:
             at = moment_of(parameters.get("at"))
             view = View(parameters, at, visitor is not None, may_change, self._numbers, self._reach)
@@ -136,7 +136,7 @@ class Console:
         except (Exception, SystemExit) as error:  # a bug in the plugin's page
             body, code = writer.blocks([self._error_note(error, f"The page {page.title}", visitor)]), 500
         if not request.headers.get("X-Part"):
-            body = await self._framed(page, writer.place, visitor, body, writer.blocks(told))
+            body = await self._framed(page, writer.location, visitor, body, writer.blocks(told))
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
     async def _summaries(self, view: View, writer: Writer, visitor: Visitor | None) -> list[Block]:
@@ -166,14 +166,14 @@ class Console:
         return Note(f"{what} failed{told}", "bad", "The node that serves the console has logged the traceback.")
 
     async def _framed(
-        self, page: ConsolePage, place: Place, visitor: Visitor | None, body: Markup, told: Markup
+        self, page: ConsolePage, location: Location, visitor: Visitor | None, body: Markup, told: Markup
     ) -> Markup:
         try:
             status: Status | None = await self._reach("status")
         except TauraftError:
             status = None
-        oldest = place.now
-        if visitor is not None and place.parameters.get("at"):
+        oldest = location.now
+        if visitor is not None and location.parameters.get("at"):
             try:
                 [(found,)] = await self._reach("sql", "SELECT min(at) FROM history", consistency="stale")
                 oldest = found or oldest
@@ -181,7 +181,7 @@ class Console:
                 _log.info(
                     "%s: the console could not determine how far back the history goes: %s", self._namespace, error
                 )
-        return framed(self._namespace, tuple(self._pages.values()), page, place, visitor, status, oldest, body, told)
+        return framed(self._namespace, tuple(self._pages.values()), page, location, visitor, status, oldest, body, told)
 
     async def _file(self, request: Request) -> Response:
         name = request.path_params["name"]

@@ -11,7 +11,7 @@ from typing import Final
 
 from markupsafe import Markup
 
-from tauraft.console.html import ROOT, Place, hidden, joined
+from tauraft.console.html import ROOT, Location, hidden, joined
 from tauraft.console.own_pages import TABLES, name_of
 from tauraft.console.page import ConsolePage
 from tauraft.errors import InvalidArgument
@@ -79,7 +79,7 @@ def framed(
     namespace: str,
     pages: Sequence[ConsolePage],
     page: ConsolePage,
-    place: Place,
+    location: Location,
     visitor: Visitor | None,
     status: Status | None,
     oldest: datetime,
@@ -93,26 +93,26 @@ def framed(
     """
     links = [
         Markup('<a href="{}"{}>{}</a>').format(
-            place.address(one.name), Markup(' aria-current="page"') if one is page else "", one.title
+            location.address(one.name), Markup(' aria-current="page"') if one is page else "", one.title
         )
         for one in pages
     ]
     links += [
-        Markup('<a href="{}">{}</a>').format(place.address(TABLES.name, {"name": fsm}), fsm)
+        Markup('<a href="{}">{}</a>').format(location.address(TABLES.name, {"name": fsm}), fsm)
         for fsm in _without_page(status, pages)
     ]
-    name = place.parameters.get("name", "")
+    name = location.parameters.get("name", "")
     return _FRAME.format(
         title=f"{name or page.title} - {namespace}",
         root=ROOT,
         files=_version(),
-        live=f"{ROOT}live" if page.follows and not place.parameters.get("at") else "",
-        here=place.address(parameters=place.parameters) if told else "",
+        live=f"{ROOT}live" if page.follows and not location.parameters.get("at") else "",
+        here=location.address(parameters=location.parameters) if told else "",
         told=told,
-        now=place.now.isoformat(),
+        now=location.now.isoformat(),
         namespace=namespace,
         stand=_leader(status),
-        moment=Markup("") if visitor is None else _moment_form(place, oldest),
+        moment=Markup("") if visitor is None else _moment_form(location, oldest),
         who=_who(visitor),
         links=joined(links),
         heading=f"{page.title}: {name}" if name else page.title,
@@ -150,25 +150,25 @@ def moment_of(text: str | None) -> datetime | None:
         raise InvalidArgument(f"{text!r:.50} is not a valid date and time", option="at") from error
 
 
-def _moment_form(place: Place, oldest: datetime) -> Markup:
-    others = {name: value for name, value in place.parameters.items() if name not in ("at", "cursor")}
-    action = ROOT + place.page
-    now_s = int(place.now.timestamp())
-    if not place.parameters.get("at"):
+def _moment_form(location: Location, oldest: datetime) -> Markup:
+    others = {name: value for name, value in location.parameters.items() if name not in ("at", "cursor")}
+    action = ROOT + location.page
+    now_s = int(location.now.timestamp())
+    if not location.parameters.get("at"):
         return Markup('<a class="moment" href="{}" title="Show this page at an earlier time">History</a>').format(
-            place.address(parameters=others | {"at": str(now_s)})
+            location.address(parameters=others | {"at": str(now_s)})
         )
     try:
-        moment = moment_of(place.parameters["at"]) or place.now
+        moment = moment_of(location.parameters["at"]) or location.now
     except InvalidArgument:
-        moment = place.now
+        moment = location.now
     at_s = min(int(moment.timestamp()), now_s)
     return Markup(
         '<form class="moment" action="{}">{}<label>As it was at <output>{}</output>'
         '<input type="range" name="at" min="{}" max="{}" value="{}"></label><button>Show</button><a href="{}">Now</a></form>'
     ).format(
         action, hidden(others), f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC", min(at_s, int(oldest.timestamp()) + 1), now_s, at_s,
-        place.address(parameters=others | {"at": ""}),
+        location.address(parameters=others | {"at": ""}),
     )  # fmt: skip
 
 

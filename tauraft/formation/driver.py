@@ -26,7 +26,7 @@ from tauraft.errors import TauraftError, WrongKey
 from tauraft.formation import decide as steps, messages
 from tauraft.formation.genesis import Acceptor, AcceptorRecord, Ballot, Dissolved, Genesis, Proposer, Voter
 from tauraft.formation.messages import KnownPeer, PeerReport, State
-from tauraft.formation.places import SPEAK_AFTER_S, Place, Places
+from tauraft.formation.places import SPEAK_AFTER_S, Places, ResolvedAddress
 from tauraft.formation.reasons import DNS_ADVICE, name_of
 from tauraft.fsm.codecs.codec import CodecError
 from tauraft.keys import Rank
@@ -622,7 +622,7 @@ class Formation:
         while True:
             now_s, lost_s = self._active_age_s(), self._lost_s
             places = self._places.unheard(self._silent_peers(now_s))
-            unheard: list[tuple[str, _Peer | Place]] = [("", place) for place in places]
+            unheard: list[tuple[str, _Peer | ResolvedAddress]] = [("", place) for place in places]
             unheard += [(peer_id, peer) for peer_id, peer in sorted(self._peers.items()) if peer.report is None]
             to_greet = sorted(unheard, key=lambda one: one[1].asked_at_s or 0.0)
             if len(to_greet) > at_once:

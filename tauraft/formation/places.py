@@ -23,7 +23,7 @@ SLOWEST_LOOK_UP_S: Final = 10.0
 
 
 @dataclass(slots=True)
-class Place:
+class ResolvedAddress:
     """One resolved address. ``owner`` is the peer id of the node that answered there, if any has."""
 
     addresses: tuple[str]
@@ -46,7 +46,7 @@ class Places:
     ) -> None:
         self._namespace, self._resolve, self._age_s = namespace, resolve, age_s
         self._named: dict[str, tuple[str, ...]] = {}  # maps each given address to the addresses it resolves to
-        self._places: dict[str, Place] = {}
+        self._places: dict[str, ResolvedAddress] = {}
         self._new_name = trio.Event()
         self._looked_up: set[str] = set()  # names whose first lookup has finished
         self._unknown: set[str] = set()  # names whose failed lookup has already been logged
@@ -90,9 +90,9 @@ class Places:
         # Keep earlier results, because a restarting host is missing from DNS answers for a while.
         self._named[address] = tuple(dict.fromkeys((*self._named.get(address, ()), *places)))
         for place in places:
-            self._places.setdefault(place, Place((place,), self._age_s()))
+            self._places.setdefault(place, ResolvedAddress((place,), self._age_s()))
 
-    def unheard(self, silent_peers: Container[str]) -> list[Place]:
+    def unheard(self, silent_peers: Container[str]) -> list[ResolvedAddress]:
         """Return the places at which no node has answered, or whose node is silent and may have been replaced."""
         places = (place for _, place in sorted(self._places.items()))
         return [place for place in places if place.owner is None or place.owner in silent_peers]

@@ -61,7 +61,7 @@ class SavedDigests(NamedTuple):
         return _differing(self.timers, now.timers, 1)
 
 
-class Evidence(NamedTuple):
+class SavedEvidence(NamedTuple):
     """The digests of all plugins, the newer ones of the third-party plugins, and the receipts that the log lacks."""
 
     of_all: SavedDigests = SavedDigests()
@@ -78,22 +78,22 @@ class EvidenceFile:
         self._file: File | None = None
         self._size = 0
 
-    def load(self, log: LogStore) -> Evidence:
+    def load(self, log: LogStore) -> SavedEvidence:
         """Return what the previous run has saved, unless that describes entries which the open ``log`` lacks."""
         with suppress(OSError, ValueError, TypeError):
             data = read_checked(self._files, self.path)
             if data[:1] == b"\x93":  # up to 0.6.0, the file was an array of three fields
                 cluster_id, index, digests = unpack_bytes(data)
-                term, found = None, Evidence(SavedDigests(index, digests))
+                term, found = None, SavedEvidence(SavedDigests(index, digests))
             else:
                 cluster_id, index, term, of_all, of_third_party, receipts, _ = unpack_bytes(data.rstrip(b"\0"))
-                found = Evidence(SavedDigests(*of_all), SavedDigests(*of_third_party), receipts)
+                found = SavedEvidence(SavedDigests(*of_all), SavedDigests(*of_third_party), receipts)
             is_in_log = log.first_index <= index <= log.last_index and term in (None, log.term(index))
             if cluster_id == self._cluster_id and is_in_log:
                 return found
-        return Evidence()
+        return SavedEvidence()
 
-    def save(self, index: int, term: int, evidence: Evidence) -> None:
+    def save(self, index: int, term: int, evidence: SavedEvidence) -> None:
         """Replace the content with ``evidence``, which reaches up to the given entry. A failure is only logged."""
         of_all, of_third_party, receipts = evidence
         # The last field marks where the padding begins.

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tauraft.node.evidence_file import Evidence, EvidenceFile, SavedDigests
+from tauraft.node.evidence_file import EvidenceFile, SavedDigests, SavedEvidence
 from tests.server.replica.cluster import CLUSTER_ID, Cluster
 
 WRITTEN_BY_0_6_0 = bytes.fromhex(
@@ -23,15 +23,15 @@ def node():
 
 def test_the_file_of_0_6_0_is_read(node):
     found = EvidenceFile(node.files, "/node", CLUSTER_ID).load(node.replica.log_store)
-    assert found == Evidence(SavedDigests(2, [["acme.seats", (256).to_bytes(24)]]))
+    assert found == SavedEvidence(SavedDigests(2, [["acme.seats", (256).to_bytes(24)]]))
 
 
 def test_the_file_of_another_cluster_is_ignored(node):
-    assert EvidenceFile(node.files, "/node", bytes(16)).load(node.replica.log_store) == Evidence()
+    assert EvidenceFile(node.files, "/node", bytes(16)).load(node.replica.log_store) == SavedEvidence()
 
 
 def test_shorter_evidence_replaces_the_file_of_0_6_0(node):
     file, log = EvidenceFile(node.files, "/node", CLUSTER_ID), node.replica.log_store
-    evidence = Evidence(SavedDigests(2, [], 7, []), SavedDigests(2, [], 7, []), [])
+    evidence = SavedEvidence(SavedDigests(2, [], 7, []), SavedDigests(2, [], 7, []), [])
     file.save(2, log.term(2), evidence)
     assert file.load(log) == evidence

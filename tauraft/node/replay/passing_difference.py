@@ -15,7 +15,7 @@ import trio
 
 from tauraft.core import Membership
 from tauraft.errors import PluginMissing
-from tauraft.node.evidence_file import Evidence, whole_digest
+from tauraft.node.evidence_file import SavedEvidence, whole_digest
 from tauraft.node.replay.stopped_log import StoppedLog
 from tauraft.server.replica import SnapshotMover
 from tauraft.server.state_machine import Machine, Registry
@@ -27,7 +27,7 @@ _log: Final = get_logger("tauraft.plugins")
 
 
 async def skip_passing_difference(
-    registry: Registry, record: MemberRecord, mover: SnapshotMover, log: LogStore, saved: Evidence
+    registry: Registry, record: MemberRecord, mover: SnapshotMover, log: LogStore, saved: SavedEvidence
 ) -> None:
     """Store a snapshot beyond all entries that differ, or change nothing. Call this while the replica is closed."""
 

@@ -27,7 +27,7 @@ from tauraft.errors import DataDirectoryError, InvalidArgument, PluginMissing
 from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.node.evidence_file import Evidence, EvidenceFile
+from tauraft.node.evidence_file import EvidenceFile, SavedEvidence
 from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
 from tauraft.node.replay.stopped_log import StoppedLog, continues_from, membership_after
@@ -241,7 +241,7 @@ class PluginReset:
             raise _Inexact(f"with the installed code {with_edit}. Leaving out {', '.join(names)} {inexact}") from None
 
     async def _load(
-        self, registry: Registry, log: LogStore, saved: Evidence, directory: str, newest: Manifest | None
+        self, registry: Registry, log: LogStore, saved: SavedEvidence, directory: str, newest: Manifest | None
     ) -> StoppedLog:
         """Load the snapshot that ``_newest`` has found into a new machine."""
         stopped = StoppedLog(Machine(registry), log, saved)

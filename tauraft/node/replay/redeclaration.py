@@ -19,7 +19,7 @@ from tauraft.config import ClusterOptions
 from tauraft.core import EntryKind, SnapshotMeta
 from tauraft.errors import PluginMissing
 from tauraft.fsm.declarations.compatibility import Incompatible
-from tauraft.node.evidence_file import Evidence, EvidenceFile
+from tauraft.node.evidence_file import EvidenceFile, SavedEvidence
 from tauraft.node.replay.recent_changes import RecentChanges
 from tauraft.node.replay.stopped_log import StoppedLog, commands_in, continues_from
 from tauraft.server.replica import ReplicaConfig, SnapshotMover, entries_after, make_recorder
@@ -108,7 +108,7 @@ async def accept_edits(
     )
 
 
-def _was_free_of_plugins(log: LogStore, snapshot: SnapshotMeta, record: MemberRecord, saved: Evidence) -> bool:
+def _was_free_of_plugins(log: LogStore, snapshot: SnapshotMeta, record: MemberRecord, saved: SavedEvidence) -> bool:
     """Return whether this member alone decides the entries after ``snapshot``, and they involved no third-party code."""
     if snapshot.membership.voters != {record.me} or not continues_from(log, snapshot.index, snapshot.term):
         return False

@@ -14,7 +14,7 @@ from typing import Final
 from tauraft.core import Entry, EntryKind, InvalidChange, Membership, SnapshotMeta, apply_change, decode_change
 from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.node.evidence_file import Evidence, SavedDigests
+from tauraft.node.evidence_file import SavedDigests, SavedEvidence
 from tauraft.protocol import AnswerKind
 from tauraft.server.replica import SnapshotMover, entries_after
 from tauraft.server.state_machine import Machine, UnopenedSessions, receipts_in
@@ -49,7 +49,7 @@ class Tally:
 class StoppedLog:
     """Brings ``machine`` up to date with the open ``log``, and notes where the results may be wrong."""
 
-    def __init__(self, machine: Machine, log: LogStore, saved: Evidence) -> None:
+    def __init__(self, machine: Machine, log: LogStore, saved: SavedEvidence) -> None:
         self.machine, self._log, self._saved = machine, log, saved
         self.dropped: Collection[str] = ()  # the caller lists the plugins whose rows and failures do not matter
         self.changed = Tally()  # what the entries have changed in another way than their receipts say

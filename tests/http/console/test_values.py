@@ -8,10 +8,10 @@ import pytest
 
 from tauraft.console import Plot
 from tauraft.console.blocks import Cell
-from tauraft.console.html import LONGEST_CELL, Place, Writer
+from tauraft.console.html import LONGEST_CELL, Location, Writer
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
-WRITER = Writer(Place("sql", {}, False, NOW))
+WRITER = Writer(Location("sql", {}, False, NOW))
 
 
 @pytest.mark.parametrize(
