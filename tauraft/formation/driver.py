@@ -867,16 +867,16 @@ class Formation:
         # earlier members, and would poll more slowly with each deployment.
         known = {peer_id: peer for peer_id, peer in self._met().items() if genesis is None or peer.report is not None}
         return PeerReport(
-            self._transport.peer_id,
-            self._request.incarnation,
-            tuple(self._transport.addresses),
-            self._age_s(),
-            state,
-            cluster_id,
-            self._membership.leader() if self._membership is not None else None,
-            self._defers_to,
-            self._options.expect,
-            tuple(KnownPeer(peer_id, peer.addresses) for peer_id, peer in known.items()),
+            peer_id=self._transport.peer_id,
+            incarnation=self._request.incarnation,
+            addresses=tuple(self._transport.addresses),
+            age_s=self._age_s(),
+            state=state,
+            cluster_id=cluster_id,
+            leader=self._membership.leader() if self._membership is not None else None,
+            defers_to=self._defers_to,
+            expect=self._options.expect,
+            known=tuple(KnownPeer(peer_id, peer.addresses) for peer_id, peer in known.items()),
             is_pristine=False if state is State.UNDECIDED and self._ask_backups is not None else None,
             dissolved=dissolved,
         )
@@ -895,12 +895,12 @@ class Formation:
             running = {found.peer_id for one in self._discoverers for found in one.look() if found.is_running}
         forgotten = self._silent_peers(given_s) if self._has_cluster_ended() else set()
         return steps.Situation(
-            self._transport.peer_id,
-            self._request.incarnation,
-            given_s,
-            self._options,
-            self._genesis,
-            tuple(
+            peer_id=self._transport.peer_id,
+            incarnation=self._request.incarnation,
+            age_s=given_s,
+            options=self._options,
+            genesis_on_disk=self._genesis,
+            peers=tuple(
                 steps.PeerView(
                     peer_id,
                     None if peer_id in forgotten else peer.report,
@@ -914,14 +914,14 @@ class Formation:
                 for peer_id, peer in sorted(self._peers.items())
                 if not self._is_of_superseded_cluster(peer)
             ),
-            tuple(steps.DiscovererView(one.name, one.minimum_s) for one in self._discoverers),
-            self._defers_to,
-            self._silent_after_s(),
-            tuple(self._places.silent()),
-            self._dissolved,
-            self._began_s,
-            tuple(self._places.silent_places()),
-            self._places.has_names,
-            self._ask_backups is not None,
-            tuple(sorted(self._last_refusals.items())),
+            discoverers=tuple(steps.DiscovererView(one.name, one.minimum_s) for one in self._discoverers),
+            defers_to=self._defers_to,
+            silent_after_s=self._silent_after_s(),
+            silent_addresses=tuple(self._places.silent()),
+            dissolved=self._dissolved,
+            began_s=self._began_s,
+            silent_places=tuple(self._places.silent_places()),
+            uses_dns=self._places.has_names,
+            has_backup_url=self._ask_backups is not None,
+            refusals=tuple(sorted(self._last_refusals.items())),
         )

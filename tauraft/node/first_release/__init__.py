@@ -131,10 +131,18 @@ def _machine(registry: Registry, facts: dict[str, Any], slices: Iterable[Any]) -
     meta = SnapshotMeta(facts["index"], facts["term"], Membership(voters=members))
     machine.adopt(
         PreparedState(
-            meta, fsms, tables, loaded, [],
-            header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,
+            meta=meta,
+            fsms=fsms,
+            tables=tables,
+            loaded=loaded,
+            sessions=[],
+            revision=header.revision,
+            now_ns=header.now_ns,
+            wall_ns=header.wall_ns,
+            order=header.order,
+            user_commands=header.user_commands,
         )
-    )  # fmt: skip
+    )
     return machine
 
 

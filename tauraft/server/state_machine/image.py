@@ -266,10 +266,20 @@ class ImageReader:
         checked = () if self._registry.rebuilds_indexes else self._fsms.values()
         warnings = tuple(edited_indexes(checked, loaded, is_sole_member=len(self._meta.membership.all_members()) == 1))
         return PreparedState(
-            self._meta, self._fsms, self._plugins_tables(), loaded, self._sessions,
-            header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,
-            RequestLedger(self._requests), self._successor, warnings,
-        )  # fmt: skip
+            meta=self._meta,
+            fsms=self._fsms,
+            tables=self._plugins_tables(),
+            loaded=loaded,
+            sessions=self._sessions,
+            revision=header.revision,
+            now_ns=header.now_ns,
+            wall_ns=header.wall_ns,
+            order=header.order,
+            user_commands=header.user_commands,
+            requests=RequestLedger(self._requests),
+            successor=self._successor,
+            warnings=warnings,
+        )
 
     def _plugins_tables(self) -> list[Table[Any, Any]]:
         staged = [] if self._successor is None else self._successor.staged
