@@ -12,7 +12,7 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test soak verify lint fix docs bench guards lock
+.PHONY: help setup demo test soak verify messages lint fix docs bench guards lock
 
 help:
 	@echo "make demo             start three nodes on this machine, kill their leader, and report the result"
@@ -20,6 +20,7 @@ help:
 	@echo "make test             run the quick tests; .ci/run also runs the slow ones"
 	@echo "make soak             before a release: play further seeds, and run the very long tests"
 	@echo "make verify           before each commit: check lint, types, imports and generated code, and run the quick tests"
+	@echo "make messages         after adding a message or a method to a primitive: list the steps that are still missing"
 	@echo "make fix              format the code, apply ruff's automatic fixes, and regenerate the generated code"
 	@echo "make docs             build the documentation into docs/_build/html; warnings are errors"
 	@echo "make bench            run the benchmarks, compare them with this machine's raw limits, and write JSON"
@@ -59,6 +60,14 @@ soak:
 	.ci/run soak
 
 verify: lint test
+
+# The checks of "Adding a message to a primitive" in CONTRIBUTING.md. `make verify` includes them.
+messages: $(READY)
+	$(BIN)/python -m tauraft.util.twin --check
+	$(BIN)/python -m tools.catalog
+	$(BIN)/pytest -q --tb=line -m "not slow and not soak" tests/released/test_messages.py \
+		tests/server/state_machine/costs tests/simulator/test_dense_runs.py \
+		tests/facade/test_cancelled_waits.py::test_every_waiting_command_is_covered_by_the_cancellation_tests
 
 lint: $(READY)
 	$(BIN)/ruff check .

@@ -44,20 +44,33 @@ def known_to(release: str) -> set[Name]:
     return found
 
 
+def advice_on_level() -> str:
+    level = max(LEVELS.values()) + 1
+    advice = f'Declare `level={level}` on a new message, or `metadata={{"tauraft_level": {level}}}` on a new field.'
+    if level > levels.NEWEST:
+        advice += f" Every level is released, so also set NEWEST = {level} in tauraft/server/state_machine/levels.py."
+    return advice
+
+
 @pytest.mark.parametrize("release", WITH_LEVELS)
 def test_each_message_or_field_that_a_release_lacks_has_a_higher_level(declared: dict[Name, int], release: str) -> None:
     lacking = declared.keys() - known_to(release) - RELEASED_WITHOUT_LEVEL
-    assert {name for name in lacking if declared[name] <= LEVELS[release]} == set()
+    too_low = sorted("/".join(name) for name in lacking if declared[name] <= LEVELS[release])
+    assert not too_low, f"release {release} cannot decode {', '.join(too_low)}. {advice_on_level()}"
 
 
 @pytest.mark.parametrize("release", WITH_LEVELS)
 def test_each_message_or_field_of_a_release_is_allowed_at_its_level(declared: dict[Name, int], release: str) -> None:
-    assert {name for name in known_to(release) if declared[name] > LEVELS[release]} == set()
+    too_high = sorted("/".join(name) for name in known_to(release) if declared[name] > LEVELS[release])
+    assert not too_high, (
+        f"release {release} sends {', '.join(too_high)} at level {LEVELS[release]}; do not raise a level"
+    )
 
 
 def test_no_message_or_field_declares_a_level_that_does_not_exist(declared: dict[Name, int]) -> None:
     """A cluster at the newest level admits everything without comparing levels."""
-    assert {name for name, level in declared.items() if level > levels.NEWEST} == set()
+    too_high = sorted("/".join(name) for name, level in declared.items() if level > levels.NEWEST)
+    assert not too_high, f"the level of {', '.join(too_high)} does not exist. {advice_on_level()}"
 
 
 def test_the_level_is_ignored_in_a_renamed_copy_of_a_bundled_plugin() -> None:

@@ -11,7 +11,14 @@ from tauraft.simulator.world import SeedFailed
 from tauraft_primitives.counters.handle import AsyncIds
 from tests.simulator.chaos.batches import quickly
 from tests.simulator.chaos.dense import scene
-from tests.simulator.chaos.dense.methods import NOT_CALLED, all_handles, public_methods, required_methods
+from tests.simulator.chaos.dense.methods import (
+    CALLED_INDIRECTLY,
+    NOT_CALLED,
+    all_handles,
+    never_named,
+    public_methods,
+    required_methods,
+)
 from tests.simulator.chaos.dense.runs import SUBJECTS, play_dense
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -31,6 +38,15 @@ def test_promises_hold_during_faults(subject: str, seed: int) -> None:
 def test_each_public_method_of_a_handle_belongs_to_a_subject_or_is_listed_with_a_reason() -> None:
     played = {handle for subject in SUBJECTS.values() for handle in subject.handles}
     assert [method.name for method in required_methods(all_handles()) if method.owner not in played] == []
+
+
+def test_each_public_method_of_a_handle_is_named_by_a_run_or_is_listed_with_a_reason() -> None:
+    unnamed = set(never_named(all_handles()))
+    assert not (missing := unnamed - CALLED_INDIRECTLY), (
+        f"call {', '.join(sorted(missing))} in its primitive's run in tests/simulator/chaos/dense, or list it in "
+        "NOT_CALLED or CALLED_INDIRECTLY in methods.py there"
+    )
+    assert unnamed == CALLED_INDIRECTLY, "remove from CALLED_INDIRECTLY the methods that a run now names"
 
 
 def test_each_listed_method_exists() -> None:

@@ -18,6 +18,7 @@ from tests.server.state_machine.costs.stories import STORIES
 
 pytestmark = pytest.mark.untimed
 
+STORIES_FILE: Final = "tests/server/state_machine/costs/stories.py"
 FEW: Final = 4
 MANY: Final = 10 * FEW
 # Periodic work, such as reporting progress, falls on different steps. One line for every other bystander exceeds this.
@@ -82,12 +83,14 @@ def test_the_cost_of_a_step_does_not_grow_with_unrelated_state(few: Played, many
 def test_every_command_query_and_timer_is_measured(few: Played) -> None:
     kinds = [*system.MESSAGES, *delegation.MESSAGES, *(kind for fsm in BUNDLED for kind in fsm.messages())]
     missing = {kind for kind in kinds if (kind.fsm, kind.tag) not in few.world.handled}
-    assert missing == UNMEASURED.keys(), "use each new message in stories.py"
+    unused = sorted(f"{kind.fsm}/{kind.tag}" for kind in missing - UNMEASURED.keys())
+    assert not unused, f"send {', '.join(unused)} in a story of {STORIES_FILE}, which measures what each message costs"
+    assert missing == UNMEASURED.keys(), "remove from UNMEASURED the messages that a story now sends"
 
 
 def test_every_withdrawal_is_measured(few: Played) -> None:
     kinds = {(kind.fsm, kind.tag) for fsm in BUNDLED for kind in fsm.messages() if fsm.withdraw_handler(kind)}
-    assert kinds - few.world.withdrawn == set(), "withdraw each new command in stories.py"
+    assert kinds - few.world.withdrawn == set(), f"withdraw each new command in a story of {STORIES_FILE}"
 
 
 def test_the_bystanders_fill_every_table() -> None:

@@ -5,10 +5,12 @@ The sync handles are generated from the async ones, so only the async ones count
 
 from __future__ import annotations
 
+import ast
 import pkgutil
 from collections.abc import Iterable
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Final
 
 import tauraft_primitives
@@ -47,6 +49,8 @@ NOT_CALLED: Final[dict[str, tuple[str, ...]]] = {
         "AsyncRaftLeadership.observe",
     ),
 }  # fmt: skip
+# The runs reach these methods through other methods, so their source does not name them.
+CALLED_INDIRECTLY: Final = frozenset({"AsyncWatch.map", "AsyncHold.reenter", "AsyncIds.reserve", "AsyncLease.grant"})
 
 
 def all_handles() -> list[type]:
@@ -72,3 +76,13 @@ def public_methods(handles: Iterable[type]) -> list[Mechanism]:
 
 def required_methods(handles: Iterable[type]) -> list[Mechanism]:
     return [one for one in public_methods(handles) if not any(one.name in names for names in NOT_CALLED.values())]
+
+
+def never_named(handles: Iterable[type]) -> list[str]:
+    """Return the required methods whose names occur in no run's source, which shows a missing call without playing.
+
+    Only playing finds a missing call of a method that shares its name with another.
+    """
+    trees = [ast.parse(path.read_text(encoding="utf-8")) for path in Path(__file__).parent.glob("*.py")]
+    named = {node.attr for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    return [one.name for one in required_methods(handles) if one.function not in named]
