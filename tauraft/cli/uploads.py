@@ -1,15 +1,17 @@
 """Uploads a file through fsspec, so that it replaces its predecessor only when it is complete.
 
 fsspec's transactions are not enough for that. Those of SFTP and FTP need the server's /tmp, and some other backends
-ignore them. The data is streamed, so no copy of it is kept on this host. ``files.py`` parses URLs and explains errors.
+ignore them or fail in them. A store with real files therefore gets a partial file, which is then renamed. The data is
+streamed if the backend can do that. ``files.py`` parses URLs and explains errors.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, BinaryIO, Final
 
@@ -20,9 +22,23 @@ CLEANUP_TIMEOUT_S: Final = 5.0
 
 def uploaded(files: Any, path: str) -> AbstractContextManager[BinaryIO]:
     """Open ``path`` in the file system ``files``. An existing file stays as it is unless the block succeeds."""
-    protocols = protocols_of(files)
-    if "sftp" in protocols or "ftp" in protocols:
-        return _renamed_when_complete(files, path)
+    from fsspec.implementations.arrow import ArrowFSWrapper
+
+    protocols = set(protocols_of(files))
+    is_ssh = bool(protocols & {"sftp", "ssh"})
+    if "ftp" in protocols:
+        return _renamed_when_complete(files, path, _ftp_file, files.mv)
+    if is_ssh and hasattr(files, "ftp"):  # the package sshfs takes over these schemes, and does not use paramiko
+        return _renamed_when_complete(files, path, _sftp_file, files.mv)
+    if is_ssh or isinstance(files, ArrowFSWrapper):  # hdfs:// is one of Arrow's file systems
+        _refuse_folder(files, path)
+        return _renamed_when_complete(files, path, _plain_file, files.mv)
+    if "webdav" in protocols:
+        _refuse_folder(files, path)
+        # ``files.mv`` would copy the file, and refuses to replace one.
+        return _renamed_when_complete(
+            files, path, _webdav_file, lambda *paths: files.client.move(*paths, overwrite=True)
+        )
     if "s3" in protocols:
         _require_bucket(files, path)
     return _committed_when_complete(files, path)
@@ -47,6 +63,13 @@ def _require_bucket(files: Any, path: str) -> None:
             raise
 
 
+def _refuse_folder(files: Any, path: str) -> None:
+    """Raise an error if ``path`` is a folder. A rename would move the file into it, or on WebDAV delete its contents."""
+    with suppress(FileNotFoundError, PermissionError):  # an SFTP account may allow only uploads
+        if files.info(path)["type"] == "directory":
+            raise IsADirectoryError(errno.EISDIR, "this is a folder; add the name of a file")
+
+
 @contextmanager
 def _committed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
     from fsspec.spec import AbstractBufferedFile
@@ -68,13 +91,17 @@ def _committed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def _renamed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
+def _renamed_when_complete(
+    files: Any,
+    path: str,
+    create: Callable[[Any, str], AbstractContextManager[BinaryIO]],
+    rename: Callable[[str, str], object],
+) -> Iterator[BinaryIO]:
     partial = partial_name(path)
-    create = _sftp_file if "sftp" in protocols_of(files) else _ftp_file
     try:
-        with create(files.ftp, partial) as out:
+        with create(files, partial) as out:
             yield out
-        files.mv(partial, path)
+        rename(partial, path)
     except BaseException:
         with suppress(Exception):  # the connection may be lost
             files.rm_file(partial)
@@ -82,8 +109,26 @@ def _renamed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def _sftp_file(client: Any, path: str) -> Iterator[BinaryIO]:
+def _plain_file(files: Any, path: str) -> Iterator[BinaryIO]:
+    with files.open(path, "wb") as out:
+        yield out
+
+
+@contextmanager
+def _webdav_file(files: Any, path: str) -> Iterator[BinaryIO]:
+    """Create a file with webdav4, which collects the data in a temporary file and uploads it when that is closed."""
+    out = files.open(path, "wb")
+    try:
+        yield out
+        out.close()
+    finally:
+        out.discard()  # otherwise the garbage collector would upload what a failure has left
+
+
+@contextmanager
+def _sftp_file(files: Any, path: str) -> Iterator[BinaryIO]:
     """Create a file with paramiko's client. It is private until it is complete, and then gets the server's own mode."""
+    client = files.ftp
     mode = stored_bytes = None
     with client.open(path, "wb") as out:
         try:
@@ -104,8 +149,9 @@ def _sftp_file(client: Any, path: str) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def _ftp_file(client: Any, path: str) -> Iterator[BinaryIO]:
+def _ftp_file(files: Any, path: str) -> Iterator[BinaryIO]:
     """Create a file with ftplib's client. fsspec would resume the upload for each block, which some servers mishandle."""
+    client = files.ftp
     client.voidcmd("TYPE I")
     link = client.transfercmd(f"STOR {path}")
     try:

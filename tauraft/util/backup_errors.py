@@ -29,6 +29,9 @@ def advice_for(error: Exception) -> str:
     if is_missing_bucket(error):
         return "; check the bucket's name, or create the bucket"
     text = _with_cause(error)
+    # sshfs passes every option on to asyncssh, even paramiko's and those with which automatic backups configure fsspec.
+    if isinstance(error, TypeError) and "SSHClientConnectionOptions" in text:
+        return "; the package sshfs has taken over this scheme, and lacks that option, so replace it with paramiko"
     # tauraft does not turn the checksums off itself, because a bucket with Object Lock requires them.
     if _S3_UPLOAD.search(text) and _REFUSED_CHECKSUM.search(text) and os.getenv(_CHECKSUM_VARIABLE) != "when_required":
         return f"; if the storage is not Amazon's and the key is right, set {_CHECKSUM_VARIABLE}=when_required"

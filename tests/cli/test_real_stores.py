@@ -1,6 +1,7 @@
-"""Backups to rclone's servers, SeaweedFS and Azure's emulator, on loopback and with dummy credentials.
+"""Backups to rclone's servers, SeaweedFS, WsgiDAV and Azure's emulator, on loopback and with dummy credentials.
 
-The clients run in their own processes, and may be in the directory ``S3FS_PACKAGES``. `make soak` installs everything.
+The clients run in their own processes. They and WsgiDAV may be in the directory ``S3FS_PACKAGES``. sshfs displaces
+paramiko, so it must be in its own directory, ``SSHFS_PACKAGES``. `make soak` installs everything.
 """
 
 import json
@@ -20,6 +21,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(400)]
 PRELUDE = """
 import os, signal, sys, threading, fsspec, trio
 from tauraft.cli.files import written
+from tauraft.node.backups.catalog import SIGN_FILE
 from tauraft.node.backups.storage import FsspecStorage
 signal.signal(signal.SIGINT, signal.default_int_handler)
 url = sys.argv[1]
@@ -35,6 +37,8 @@ CHECK = "files.get_file(f'{folder}/app.tar', 'copy'); assert open('copy', 'rb').
 
 class Store:
     """One server with a bucket, and the environment of its clients, which has none of this host's credentials."""
+
+    prelude = PRELUDE
 
     def __init__(self, directory, stack):
         self.directory, self.stack, self.port, self.url = directory, stack, free_port(), "s3://bucket"
@@ -62,7 +66,7 @@ class Store:
 
     def error_of(self, source, url=None):
         """Run a client, and return its error output, or "" if it succeeds."""
-        command = [sys.executable, "-c", PRELUDE + source, url or self.url]
+        command = [sys.executable, "-c", self.prelude + source, url or self.url]
         done = subprocess.run(command, cwd=self.directory, env=self.environment, capture_output=True, text=True)
         return f"exit {done.returncode}: {done.stderr}" if done.returncode else ""
 
@@ -87,6 +91,16 @@ class Store:
                 f"-s3.localSocket=s3.sock -s3.port={self.port} -s3.port.grpc={free_port()} {' '.join(ports)}"
             )
         options = f"served --addr 127.0.0.1:{self.port} --config {os.devnull}"
+        if kind in ("webdav", "wsgidav"):
+            self.url = "webdav://bucket"
+            self.environment["FSSPEC_WEBDAV"] = json.dumps({"base_url": f"http://127.0.0.1:{self.port}"})
+            if kind == "webdav":
+                return f"rclone serve webdav {options}"
+            options = f"--host 127.0.0.1 --port {self.port} --root served --auth anonymous --no-config"
+            return f"{sys.executable} -m wsgidav.server.server_cli {options}"
+        if kind == "sshfs":
+            kind = "sftp"
+            self.environment.update(PYTHONPATH=os.environ["SSHFS_PACKAGES"], FSSPEC_SFTP="{}")
         if kind in ("sftp", "ftp"):
             self.url = f"{kind}://me:dummy@127.0.0.1:{self.port}/bucket"
             return f"rclone serve {kind} {options} --user me --pass dummy"
@@ -106,7 +120,7 @@ def store(tmp_path):
         yield Store(tmp_path, stack)
 
 
-@pytest.mark.parametrize("kind", ["seaweedfs", "azure", "sftp", "ftp"])
+@pytest.mark.parametrize("kind", ["seaweedfs", "azure", "sftp", "sshfs", "ftp", "webdav", "wsgidav"])
 def test_only_a_complete_upload_replaces_its_predecessor(store, kind):
     store.start(kind)
     other = MANUAL.replace("b'a'", "b'other'")
@@ -116,6 +130,38 @@ def test_only_a_complete_upload_replaces_its_predecessor(store, kind):
     assert "KeyboardInterrupt" in store.error_of(other + CTRL_C)
     assert "exit -9" in store.error_of(other + "    os.kill(os.getpid(), signal.SIGKILL)")
     assert not store.error_of(CHECK)
+
+
+@pytest.mark.parametrize("kind", ["sshfs", "webdav", "wsgidav"])
+def test_a_folder_is_not_replaced_by_a_backup(store, kind):
+    store.start(kind)
+    assert not store.error_of(MANUAL)
+    assert "this is a folder" in store.error_of("with written(url): pass")
+    assert not store.error_of(CHECK)
+
+
+@pytest.mark.parametrize("kind", ["webdav", "wsgidav"])
+def test_automatic_backups_can_list_write_read_and_delete_on_webdav(store, kind):
+    store.start(kind)
+    assert not store.error_of(f"""{AUTOMATIC}
+for name in SIGN_FILE, 'a.tar':
+    assert not trio.run(storage.read, name, print)
+    for data in b'old', os.urandom(9 << 20):
+        trio.run(storage.write, name, [data])
+    assert trio.run(storage.list) == {{'x': 1, name: len(data)}}
+    assert trio.run(storage.read, name, (pieces := []).append) and b''.join(pieces) == data
+    for _ in range(2):
+        trio.run(storage.delete, name)
+""")
+
+
+def test_automatic_backups_name_sshfs_as_the_cause_and_the_manuals_remedy_works(store):
+    store.start("sshfs")
+    assert "the package sshfs" in store.error_of(AUTOMATIC)
+    store.environment["PYTHONPATH"] += os.pathsep + os.environ.get("S3FS_PACKAGES", "")
+    remedy = 'fsspec.register_implementation("sftp", "fsspec.implementations.sftp.SFTPFileSystem", clobber=True)'
+    store.prelude = PRELUDE.replace("url = ", f"{remedy}\nurl = ")
+    assert not store.error_of(AUTOMATIC)
 
 
 @pytest.mark.parametrize("kind", ["seaweedfs", "https", "azure"])

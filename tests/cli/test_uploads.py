@@ -3,12 +3,16 @@
 import ftplib
 import io
 import os
+import shutil
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from unittest.mock import MagicMock
 
+import click
 import pytest
 import trio
+from fsspec.implementations.arrow import ArrowFSWrapper
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
 from tauraft.cli.files import written
@@ -23,16 +27,32 @@ class Blob(AbstractBufferedFile):
 
 
 class Spool(io.BytesIO):
-    """Like WebDAV's file, this is committed when it is closed, unless it was discarded before."""
+    """Like webdav4's ``UploadFile``, this uploads when it is closed, and cannot be committed after that."""
 
     discard = io.BytesIO.close
 
+    def __init__(self, upload):
+        self.upload = upload
+
+    def commit(self):
+        self.seek(0)
+        self.upload(self.read())
+
     def close(self):
         if not self.closed:
-            Path("app.tar").write_bytes(self.getvalue())
+            self.commit()
             super().close()
 
-    commit = close
+
+class WebdavClient:
+    def upload(self, path, data):
+        Path(path).write_bytes(data)
+
+    def move(self, source, target, overwrite=False):
+        if os.path.exists(target) and not overwrite:
+            raise FileExistsError(target)
+        shutil.rmtree(target, ignore_errors=True)  # a server replaces even a folder
+        os.replace(source, target)
 
 
 @pytest.fixture
@@ -46,11 +66,15 @@ def store(tmp_path, monkeypatch):
         split_path = MagicMock(return_value=("bucket", "app.tar", None))
         ftp = MagicMock(open=open, stat=os.stat, chmod=os.chmod)
         ftp.transfercmd = lambda command: MagicMock(makefile=Path(command.removeprefix("STOR ")).open)
+        client = WebdavClient()
+
+        def info(self, path):
+            return {"type": "directory" if os.path.isdir(path) else "file"}
 
         def _open(self, path, mode, **options):
             if self.protocol in ("sftp", "ftp"):
                 raise FileNotFoundError("the server has no /tmp")
-            return Spool() if self.protocol == "webdav" else Blob(self, path, mode)
+            return Spool(partial(self.client.upload, path)) if self.protocol == "webdav" else Blob(self, path, mode)
 
     monkeypatch.chdir(tmp_path)
     Path("app.tar").write_bytes(b"old")
@@ -84,6 +108,46 @@ def test_only_a_complete_upload_replaces_its_predecessor(store, protocol, failur
             raise failure("cut off")
     out.close()  # as the garbage collector does
     assert stored() == {"app.tar": b"old" if failure else b"new"}
+
+
+@pytest.mark.parametrize("backend", ["arrow", "sftp", "ssh"])
+def test_a_backend_without_transactions_replaces_only_with_a_complete_upload(store, monkeypatch, backend):
+    if backend == "arrow":
+        files = ArrowFSWrapper(pytest.importorskip("pyarrow.fs").LocalFileSystem())
+    else:  # the package sshfs
+        files = MagicMock(["protocol", "info"], protocol=backend, open=open, mv=os.replace, rm_file=os.unlink)
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url: (files, os.path.abspath("app.tar")))
+    with pytest.raises(OSError, match="cut off"), written("memory://app.tar"):
+        raise OSError("cut off")
+    assert stored() == {"app.tar": b"old"}
+    back_up()
+    assert stored() == {"app.tar": b"new"}
+
+
+def test_an_option_that_sshfs_lacks_is_blamed_on_sshfs(store):
+    store.ls.side_effect = TypeError("SSHClientConnectionOptions.prepare() got an unexpected keyword argument 'x'")
+    with pytest.raises(StorageProblem, match="the package sshfs"):
+        trio.run(FsspecStorage("memory://bucket", "/raft/a").list)
+
+
+def test_a_webdav_request_that_is_cut_off_replaces_nothing(store):
+    def upload_half(path, data):
+        Path(path).write_bytes(data[:1])
+        raise OSError("cut off")
+
+    store.protocol, store.client.upload = "webdav", upload_half
+    with pytest.raises(OSError, match="cut off"):
+        back_up()
+    assert stored() == {"app.tar": b"old"}
+
+
+def test_a_webdav_folder_is_not_replaced(store):
+    store.protocol = "webdav"
+    os.unlink("app.tar")
+    os.mkdir("app.tar")
+    with pytest.raises(OSError, match="this is a folder"):
+        back_up()
+    assert os.path.isdir("app.tar")
 
 
 @pytest.mark.parametrize("protocol", ["sftp", "ftp"])
@@ -167,3 +231,34 @@ def test_a_local_backup_deletes_only_what_its_killed_predecessors_left(store):
     with written("app.tar"):
         assert "app.tar.0123abcd.partial" not in stored()
     assert set(stored()) == {"app.tar", *others}
+
+
+@pytest.mark.parametrize("kind", ["fifo", "link to fifo", "link to device", "link to descriptor"])
+def test_a_stream_is_refused_and_stays_as_it_is(store, kind):
+    with open("app.tar", "rb") as redirected:  # like stdout after `> app.tar`
+        if kind == "fifo":
+            os.mkfifo("stream")
+        else:
+            os.mkfifo("fifo")
+            targets = {"fifo": "fifo", "device": os.devnull, "descriptor": f"/dev/fd/{redirected.fileno()}"}
+            os.symlink(targets[kind.removeprefix("link to ")], "stream")
+        before = os.lstat("stream").st_ino
+        with pytest.raises(click.UsageError, match="pass - to write to stdout"), written("stream"):
+            pass
+    assert os.lstat("stream").st_ino == before
+
+
+def test_a_link_to_a_folder_is_refused(store):
+    os.symlink(".", "backups")
+    with pytest.raises(IsADirectoryError), written("backups"):
+        pass
+    assert os.path.islink("backups")
+
+
+@pytest.mark.parametrize("target", ["app.tar", "missing.tar", "latest.tar"])
+def test_a_link_to_a_file_is_replaced_with_a_notice(store, capsys, target):
+    os.symlink(target, "latest.tar")
+    with written("latest.tar") as out:
+        out.write(b"new")
+    assert stored() == {"app.tar": b"old", "latest.tar": b"new"}
+    assert f"symbolic link latest.tar with a file; its target {target} is unchanged" in capsys.readouterr().err
