@@ -63,6 +63,19 @@ async def test_a_full_disk_does_not_prevent_a_manual_backup(world: World, is_log
     assert not node.replica.snapshots.stored()
 
 
+async def test_a_finished_backup_in_memory_makes_way_for_the_next(world: World) -> None:
+    world.start_all()
+    await world.wait_for_leader()
+    backups = (await write_and_fill_disk(world, is_log_full=False)).administration.backups
+    with trio.fail_after(30):
+        for value in b"1", b"2":
+            await put(world, value)
+            told = {}
+            while "id" not in told:
+                told = await backups.begin(told)
+            await backups.read({"id": told["id"], "offset": 0})
+
+
 async def test_surplus_backups_are_deleted_to_make_room(world: World) -> None:
     storage = await start_with_backups(world)
     for value in b"1", b"2":

@@ -4,7 +4,9 @@ A backup is the replica's newest snapshot. The client first calls ``begin`` to g
 acknowledged write. Taking a snapshot can take longer than a call's timeout, so the client polls until the snapshot
 exists. The client then calls ``read`` for each chunk. If the client moves to another replica in between, as it does
 when the leader changes, that replica forwards the reads to the original one. The snapshot stays open for ``IDLE_NS``
-after the last call, even if newer ones replace it. If the disk has no space for a snapshot, it is kept in memory.
+after the last call, even if newer ones replace it. A snapshot that has been read to its end stays open too, because a
+client may repeat its last request, but it makes way for a new backup. If the disk has no space for a snapshot, it is
+kept in memory.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import trio
 from tauraft.errors import InvalidArgument, Overloaded, Refused, Suspended
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.protocol import FORWARDED
+from tauraft.records import dataclass
 from tauraft.server.administration.node_services import Surroundings
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
 from tauraft.server.state_machine import read_header
@@ -35,10 +38,20 @@ MAX_AT_ONCE: Final = 4  # each open backup can keep an otherwise obsolete snapsh
 ASK_AGAIN_S: Final = 2.0
 
 
+@dataclass(slots=True)
+class _OpenBackup:
+    """A snapshot that clients are reading. Those who begin at the same log index share one."""
+
+    source: BackupSource
+    used_ns: int
+    readers: int = 0  # how many have begun, and have not read the last chunk
+    is_finished: bool = False  # whether it has had readers, and all of them have read the last chunk
+
+
 class Backups:
     def __init__(self, replica: Replica, around: Surroundings) -> None:
         self._replica, self._run, self._around = replica, replica.snapshots.run_in_worker, around
-        self._open: dict[bytes, tuple[BackupSource, int]] = {}  # by snapshot id, with the time of the last use
+        self._open: dict[bytes, _OpenBackup] = {}  # by snapshot id
         self._has_work = trio.Event()
         self._is_wanted_in_memory = False
 
@@ -53,7 +66,9 @@ class Backups:
             if is_wanted and self._in_memory() is None:
                 with suppress(SnapshotNotFound):  # the client asks again
                     snapshot = await self._replica.compaction.take_in_memory()
-                    self._open.setdefault(snapshot.meta.id, (self.source(snapshot), self._replica.clock_ns()))
+                    self._open.setdefault(
+                        snapshot.meta.id, _OpenBackup(self.source(snapshot), self._replica.clock_ns())
+                    )
 
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Open a backup and return ``{"id", "size", "about", "peer_id"}``.
@@ -67,11 +82,15 @@ class Backups:
         index = self._index_in(arguments)
         self._close_idle()
         identifier = self._in_memory()
-        if identifier is None or self._open[identifier][0].reader.meta.index < index:
+        if identifier is None or self._open[identifier].source.reader.meta.index < index:
+            if identifier is not None and self._open[identifier].is_finished:
+                self._close(identifier)  # a newer snapshot may have to take its place in memory
             identifier = await self._open_on_disk(index)
         if identifier is None:
             return {"index": index}
-        source = self._use(identifier)
+        backup = self._use(identifier)
+        backup.readers += 1
+        source = backup.source
         about = self._about(source.reader)
         return {"id": identifier, "size": source.size_bytes, "about": about, "peer_id": replica.peer_id}
 
@@ -86,7 +105,7 @@ class Backups:
 
     def _in_memory(self) -> bytes | None:
         """Return the id of the open snapshot that is in memory. There is at most one, because it is a copy of the state."""
-        return next((key for key, (one, _) in self._open.items() if isinstance(one.reader, MemorySnapshot)), None)
+        return next((key for key, one in self._open.items() if isinstance(one.source.reader, MemorySnapshot)), None)
 
     async def _open_on_disk(self, index: int) -> bytes | None:
         """Open a snapshot that includes the entry ``index``, and return its id. Return None if it is not ready yet."""
@@ -103,15 +122,23 @@ class Backups:
         identifier = reader.meta.id
         if identifier in self._open:
             reader.close()
-        elif len(self._open) >= MAX_AT_ONCE:
+        elif not self._make_room():
             reader.close()
             raise Overloaded(
                 f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
             )
         else:
-            self._open[identifier] = self.source(reader), replica.clock_ns()
+            self._open[identifier] = _OpenBackup(self.source(reader), replica.clock_ns())
             self._has_work.set()
         return identifier
+
+    def _make_room(self) -> bool:
+        """Return whether another backup may be opened. At the limit, close the one that was finished longest ago."""
+        finished = [identifier for identifier, backup in self._open.items() if backup.is_finished]
+        if finished and len(self._open) >= MAX_AT_ONCE:
+            self._close(min(finished, key=lambda identifier: self._open[identifier].used_ns))
+            return True
+        return len(self._open) < MAX_AT_ONCE
 
     async def snapshot(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Take a snapshot of everything applied so far, and return ``{"written": index}``.
@@ -150,8 +177,11 @@ class Backups:
         if holder != replica.peer_id and isinstance(holder, str) and forward is not None and FORWARDED not in arguments:
             there: bytes = await forward(LeaderInfo(holder, replica.addresses_of(holder)), "read_backup", arguments)
             return there
-        source = self._use(identifier)
-        piece: bytes = await self._run(lambda: source.read(offset, BACKUP_PIECE_BYTES))
+        backup = self._use(identifier)
+        piece: bytes = await self._run(lambda: backup.source.read(offset, BACKUP_PIECE_BYTES))
+        if offset + len(piece) >= backup.source.size_bytes:
+            backup.readers = max(0, backup.readers - 1)  # the request may be a repeat
+            backup.is_finished = backup.readers == 0
         return piece
 
     async def write_archive(self, files: FileSystem, path: str) -> None:
@@ -168,7 +198,7 @@ class Backups:
         finally:
             source.close()
 
-    def _use(self, identifier: bytes) -> BackupSource:
+    def _use(self, identifier: bytes) -> _OpenBackup:
         found = self._open.get(identifier)
         if found is None:
             raise Refused(
@@ -176,8 +206,8 @@ class Backups:
                 "the backup is incomplete, because this node no longer has the snapshot that was being copied; start "
                 "the backup again",
             )
-        self._open[identifier] = found[0], self._replica.clock_ns()
-        return found[0]
+        found.used_ns, found.is_finished = self._replica.clock_ns(), False
+        return found
 
     def source(self, reader: SnapshotReader | MemorySnapshot, **more: str) -> BackupSource:
         """Present an open snapshot as a backup, and add ``more`` to its description."""
@@ -200,15 +230,16 @@ class Backups:
 
     def _close_idle(self) -> None:
         now = self._replica.clock_ns()
-        for identifier, (source, used_ns) in list(self._open.items()):
-            if now - used_ns > IDLE_NS:
-                source.close()
-                del self._open[identifier]
+        for identifier, backup in list(self._open.items()):
+            if now - backup.used_ns > IDLE_NS:
+                self._close(identifier)
+
+    def _close(self, identifier: bytes) -> None:
+        self._open.pop(identifier).source.close()
 
     def close(self) -> None:
-        for source, _ in self._open.values():
-            source.close()
-        self._open.clear()
+        for identifier in list(self._open):
+            self._close(identifier)
 
 
 def _write_all(files: FileSystem, path: str, source: BackupSource) -> None:
