@@ -336,3 +336,10 @@ def test_a_job_with_two_problems_counts_once_and_one_that_waits_for_a_busy_proce
     cluster.schedules.put("r/2", YEARLY, function="remind", run_now=True)
     whole, part = (cluster.query(FindTrouble(0, examined)) for examined in (10, 1))
     assert (whole.count, whole.is_complete, part.count, part.is_complete) == (4, True, 4, False)
+
+
+@pytest.mark.parametrize("spec", ["@every 1d", "rate(1 day)"])
+def test_only_the_json_of_the_list_has_the_zone_of_an_interval(cluster: MemoryCluster, spec: str) -> None:
+    cluster.schedules.put("report", spec, timezone="Asia/Tokyo")
+    assert run("list").stdout.startswith(f"report: {spec}, next at ")
+    assert '"Asia/Tokyo"' in run("list", "--json").stdout

@@ -58,6 +58,24 @@ def test_a_user_name_is_never_silently_taken_for_a_command(check: Check, user: s
         assert json.loads(check(f"@daily {user} /bin/echo\n", option, "--json")[1])["jobs"][0]["user"] == expected
 
 
+def test_the_advice_for_a_program_outside_the_path_works(
+    check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = "@daily acme-report now\n"
+    assert "add its folder to a line PATH= above, or pass --keep-env" in check(line)[2]
+    (tmp_path / "acme-report").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert check(line)[2].endswith(f"PATH, /usr/bin:/bin; add {tmp_path} to a line PATH= above, or pass --keep-env\n")
+    assert check(line, "--keep-env")[0] == check(f"PATH={tmp_path}\n{line}")[0] == 0
+    assert check(f"PATH=/bin\n{line}", "--keep-env")[2].endswith("to a line PATH= above\n")
+
+
+def test_only_the_json_has_the_zone_of_an_interval(check: Check) -> None:
+    text = "CRON_TZ=Asia/Tokyo\n@every 1d true\n@daily false\n"
+    assert re.findall(r"line \d, (.*)", check(text)[1]) == ["@every 1d", "@daily Asia/Tokyo"]
+    assert [job["timezone"] for job in json.loads(check(text, "--json")[1])["jobs"]] == ["Asia/Tokyo"] * 2
+
+
 def test_ordinary_commands_need_no_option(check: Check) -> None:
     assert check("@daily cd / && x\n@daily cat x\n@daily mail -s hi\n@daily ./x y\n@daily x >log\n")[0] == 0
 

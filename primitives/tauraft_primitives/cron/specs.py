@@ -67,15 +67,20 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
         raise TypeError(f"spec must be a str, a datetime or a timedelta, not {type(spec).__name__}")
     check_name(spec, "spec")
     text = clean_text(spec)
-    if text.lower().startswith("@every"):
-        return Schedule(text, every_us=_interval(text), timezone=name)
-    if rate := re.fullmatch(r"rate ?\((.*)\)", text, re.IGNORECASE):  # from AWS, like at(...) below
-        return Schedule(text, every_us=_interval(f"@every {rate[1].strip()}"), timezone=name)
-    if moment := re.fullmatch(r"(?:at\()?(\d{4}-\d\d-\d\d[^)]*)\)?", text):
+    if every := as_interval(text):
+        return Schedule(text, every_us=_interval(every), timezone=name)
+    if moment := re.fullmatch(r"(?:at\()?(\d{4}-\d\d-\d\d[^)]*)\)?", text):  # at(...) is from AWS
         return _single_run(_moment(moment[1]), name)
     calendar = _calendar(_alias(text) if text.startswith("@") else text)
     rules, version = read_zone(name)
     return Schedule(text, calendar=calendar, timezone=name, zone=rules, zone_version=version)
+
+
+def as_interval(text: str) -> str | None:
+    """Return a schedule's text in the form "@every ...", or None if it is no interval. An interval ignores its zone."""
+    if rate := re.fullmatch(r"rate ?\((.*)\)", text, re.IGNORECASE):  # from AWS
+        return f"@every {rate[1].strip()}"
+    return text if text.lower().startswith("@every") else None
 
 
 def read_zone(timezone: object) -> tuple[bytes, str]:

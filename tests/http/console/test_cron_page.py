@@ -29,7 +29,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
         )
         for number in range(60):
             cluster.schedules.put(f"remind/{number:02}", YEARLY, function="remind", args={"mail": "ann@example.com"})
-        cluster.schedules.put("train", YEARLY, run_on="gpu")
+        cluster.schedules.put("train", "@every 365d", timezone="Asia/Seoul", run_on="gpu")
         cluster.schedules.put("waits/gpu", YEARLY, function="remind", run_on="gpu", run_now=True)
         cluster.schedules.put("waits/gone", YEARLY, function="gone")
         cluster.schedules.trigger("remind/59")
@@ -95,6 +95,12 @@ def test_a_running_job_is_listed_with_its_duration_and_its_time_zone(address: st
     assert any(re.fullmatch(r"slow .* UTC web@host pid 1", row) for row in rows_of(first))
     assert all(page.count('"running for"><time class="since"') == 1 for page in (first, found))
     assert '"time zone">Asia/Tokyo<' in found
+
+
+@pytest.mark.slow
+def test_an_interval_has_no_time_zone(address: str) -> None:
+    for page in Visitor(address).see("cron", search="train"), Visitor(address).see("cron", name="train"):
+        assert "@every 365d" in page and "Seoul" not in page
 
 
 def test_schedules_are_searched_and_listed_in_pages(address: str) -> None:

@@ -135,7 +135,7 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
     if system is None:
         errors.extend(possible_users(entries, inherited))
     warnings.extend(similar_names(entries))
-    unzoned = [entry.line for entry in entries if "CRON_TZ" not in entry.variables]
+    unzoned = [entry.line for entry in entries if entry.uses_zone and "CRON_TZ" not in entry.variables]
     if unzoned and any(datetime(2026, month, 1).astimezone().utcoffset() for month in (1, 7)):
         warnings.append(
             Remark(unzoned[0], "the schedule is in UTC, not in this host's time zone; set CRON_TZ above it")
@@ -157,4 +157,5 @@ def _reload(file: Path, system: bool | None, keep_env: bool) -> list[Entry]:
 def _in_words(job: str, entry: Entry) -> str:
     user = "" if entry.user is None else f", as {entry.user}"
     stdin = f"\n    with the input {entry.stdin!r}" if entry.stdin else ""
-    return f"{job}: line {entry.line}, {entry.spec} {entry.timezone}{user}\n    {entry.command}{stdin}"
+    zone = f" {entry.timezone}" if entry.uses_zone else ""
+    return f"{job}: line {entry.line}, {entry.spec}{zone}{user}\n    {entry.command}{stdin}"

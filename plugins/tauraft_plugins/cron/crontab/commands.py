@@ -147,14 +147,25 @@ def possible_users(entries: Sequence[Entry], inherited: Mapping[str, str]) -> It
         found = re.match(r"(\w[\w.@-]*\$?)\s+(?!\d*[<>]|[-&|;#])", entry.command)
         if found is None or found[1] in _SHELL_WORDS:
             continue
+        path = _environment(entry, inherited)["PATH"]
         if _account(found[1]) is not None:
-            cause = "is the name of a user"
-        elif shutil.which(found[1], path=_environment(entry, inherited)["PATH"]) is None:
-            cause = "may be a user, because it is not a program in the crontab's PATH"
+            why = "is the name of a user; pass --system if the file has a user column, or else --no-system"
+        elif shutil.which(found[1], path=path) is None:
+            why = f"is not a program in the crontab's PATH, {path}; {_advice_on_path(entry, found[1])}"
         else:
             continue
-        advice = "pass --system if the file has a user column, or else --no-system"
-        yield Remark(entry.line, f"the command begins with {found[1]!r}, which {cause}; {advice}")
+        yield Remark(entry.line, f"the command begins with {found[1]!r}, which {why}")
+
+
+def _advice_on_path(entry: Entry, word: str) -> str:
+    """Say what to do about a command's first ``word``, which is neither a user of this host nor in the entry's PATH."""
+    if (program := shutil.which(word)) is None:
+        return (
+            "if it is a program, add its folder to a line PATH= above, or pass --keep-env where it is in tauraft's own "
+            "PATH. If it is a user, pass --system. To skip this check, pass --no-system"
+        )
+    advice = f"add {os.path.dirname(program)} to a line PATH= above"
+    return advice if "PATH" in entry.variables else f"{advice}, or pass --keep-env"  # the file's PATH would win
 
 
 def _environment(entry: Entry, inherited: Mapping[str, str]) -> dict[str, str]:
