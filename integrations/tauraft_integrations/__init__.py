@@ -2,5 +2,5 @@
 
 Each library has a module here, an extra of the same name (such as ``limits``), and a page in
 docs/integrations. The modules use only tauraft's public API. Each one imports its library, so this package does not
-import them itself.
+import them itself. The folder ``pyinstaller`` is no backend, but has the hooks with which PyInstaller freezes tauraft.
 """

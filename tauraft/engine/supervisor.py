@@ -189,7 +189,8 @@ class Supervisor:
 
         if (python := find_interpreter()) is None:
             raise OSError(
-                "this frozen program has no Python interpreter; name one with multiprocessing.set_executable()"
+                'process="spawn" needs a Python interpreter, which this frozen program lacks; remove that option, or '
+                "run the job on a regular Python installation"
             )
         with ExitStack() as stack:
             env = stack.enter_context(job_process.environment_for_job())

@@ -94,6 +94,8 @@ def main() -> None:
     assert Path(sys.prefix).resolve() in installed.parents, f"{installed} is not the installed one"
     for package in (*PACKAGES, "tauraft_integrations"):
         assert files(package).joinpath("py.typed").is_file(), f"{package} lost its py.typed"
+    (hooks,) = metadata.entry_points(group="pyinstaller40", module="tauraft_integrations.pyinstaller")
+    assert Path(*hooks.load()(), "hook-tauraft.py").is_file(), "the wheel lost its hook for PyInstaller"
     count = import_everything()
     version = check_command()
     with tempfile.TemporaryDirectory() as directory:

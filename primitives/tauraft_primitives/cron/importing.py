@@ -184,7 +184,10 @@ def _check_module(name: str, line: int) -> tuple[str, str | None, str] | None:
         path = os.path.abspath(main.__file__ or "")
         tree = ast.parse(Path(path).read_bytes())
     except (AttributeError, OSError, SyntaxError, ValueError):
-        raise _NotImportable("the main program has no source file. Move the function to a module") from None
+        why = "the main program has no source file. Move the function to a module"
+        if getattr(sys, "frozen", False):
+            why = "a frozen program has no Python interpreter to start. Remove that option"
+        raise _NotImportable(why) from None
     guards = [node for node in ast.walk(tree) if isinstance(node, ast.If) and "__name__" in ast.unparse(node.test)]
     if not guards:
         raise _NotImportable(

@@ -335,6 +335,8 @@ def story(verdict: Verdict) -> str:
 def demo(target: Target, seconds: float) -> int:
     """Run three nodes on this machine, kill the leader, and check that no write was lost."""
     system.require_posix("`tauraft demo`", "run it in WSL or in a container")
+    if getattr(sys, "frozen", False):  # ``sys.executable`` is then the program itself
+        raise click.UsageError("`tauraft demo` cannot run in a frozen program; use a regular Python installation")
     directory = tempfile.mkdtemp(prefix="tauraft-demo-")
     before = os.environ.get("TAURAFT_STATE_DIR")
     os.environ["TAURAFT_STATE_DIR"] = directory  # so that the demo's nodes discover only each other

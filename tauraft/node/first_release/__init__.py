@@ -101,6 +101,8 @@ def _warnings(failed: Iterable[tuple[int, bytes]]) -> tuple[str, ...]:
 
 
 def _replay(code: str, asked: dict[str, Any], folder: str) -> None:
+    if getattr(sys, "frozen", False):  # ``sys.executable`` is then the program itself
+        raise _refused(folder, "a frozen program cannot replay its log; use a regular Python installation")
     paths = [code, f"{code}/plugins", f"{code}/primitives", *filter(None, sys.path)]
     with subprocess.Popen(
         [sys.executable, "-P", "-B", str(HERE / "replay.py"), json.dumps(asked)],
