@@ -21,6 +21,7 @@ from tauraft_primitives.cron.specs import _warn_once, read_spec
         ("0 3 1 January,jul *", "0 3 1 1,7 *"),
         ("0 0 3 * * Sunday#2", "0 0 3 * * 0#2"),
         ('"0 3 * * *"\r\n', "0 3 * * *"),
+        ("0 3-3/2 * * *", "0 3 * * *"),
         ("@Hourly", "@hourly"),
         ("@Every 5s", "@every 5s"),
         ("@every 5 minutes", "@every 5m"),
