@@ -2,7 +2,7 @@
 
 from PyInstaller.utils.hooks import collect_data_files, collect_entry_point, collect_submodules, copy_metadata
 
-# These would bring pytest and hypothesis along. Likewise, an integration is added only if the program imports it.
+# The test kit needs large packages. Like an integration, it is added only if the program imports it.
 _TEST_KIT = ("tauraft.testing", "tauraft.simulator")
 
 datas, hiddenimports = collect_entry_point("tauraft")
