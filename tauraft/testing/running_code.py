@@ -12,13 +12,11 @@ from __future__ import annotations
 
 import inspect
 import math
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from types import CodeType, FrameType
 from typing import Any, Final, TypeAlias
 
 import trio
@@ -27,6 +25,7 @@ from tauraft.engine.background import asyncio_loop_here, observe_starts
 from tauraft.engine.bridge.calls import Waiter
 from tauraft.engine.bridge.scopes import scope_here
 from tauraft.util.logs import get_logger
+from tauraft.util.stacks import Call, stack_of_coroutine, stack_of_thread
 
 logger: Final = get_logger("tauraft.testing")
 
@@ -42,7 +41,7 @@ _ASYNC_WAITS: Final = frozenset({"asyncio.locks", "asyncio.queues"}) | {
     inspect.unwrap(wait).__globals__["__name__"] for wait in (trio.Event.wait, trio.MemoryReceiveChannel.receive)
 }
 
-Place: TypeAlias = tuple[tuple[CodeType, int], ...]
+Place: TypeAlias = tuple[Call, ...]
 
 
 @dataclass(slots=True)
@@ -82,20 +81,12 @@ class _Actor:
             return self.runner.coro.cr_frame is None  # type: ignore[attr-defined]
         return bool(self.runner.done()) or not self.runner.get_loop().is_running()
 
-    def stack(self) -> list[FrameType]:
-        """Return the frames that it is running, innermost first."""
-        frames: list[FrameType] = []
+    def stack(self) -> list[Call]:
+        """Return the calls that it is running, innermost first."""
         if self.runner is self.thread:
-            frame = sys._current_frames().get(self.thread.ident or 0)
-            while frame is not None:
-                frames.append(frame)
-                frame = frame.f_back
-            return frames
-        awaited: Any = self.runner.coro if isinstance(self.runner, trio.lowlevel.Task) else self.runner.get_coro()
-        while (frame := getattr(awaited, "cr_frame", None)) is not None:
-            frames.insert(0, frame)
-            awaited = awaited.cr_await
-        return frames
+            return stack_of_thread(self.thread.ident or 0)
+        is_trio = isinstance(self.runner, trio.lowlevel.Task)
+        return stack_of_coroutine(self.runner.coro if is_trio else self.runner.get_coro())
 
 
 class RunningCode:
@@ -200,13 +191,13 @@ class RunningCode:
         was_seen, wait.is_seen = wait.is_seen, True
         return not was_seen and self._spend(actor, waited_s, WORK_S, True, [])
 
-    def _spend(self, actor: _Actor, waited_s: float, limit_s: float, is_working: bool, stack: list[FrameType]) -> bool:
+    def _spend(self, actor: _Actor, waited_s: float, limit_s: float, is_working: bool, stack: list[Call]) -> bool:
         """Count ``waited_s`` against ``limit_s``, and return whether time must still wait for the actor."""
         spent_s = actor.spent_s.get(is_working, 0.0)
         if spent_s == math.inf:
             return False
         actor.spent_s[is_working] = spent_s + waited_s
-        place = tuple((frame.f_code, frame.f_lineno) for frame in stack)
+        place = tuple(stack)
         if spent_s < min(limit_s, actor.ttl_s):
             # Runs of a job that hang at the same line cost the limit once, and not once each.
             actor.stuck_at = None
@@ -242,9 +233,9 @@ def _task_here() -> object | None:
         return None
 
 
-def _waits_for_the_test(stack: list[FrameType]) -> bool:
+def _waits_for_the_test(stack: list[Call]) -> bool:
     """Return whether a stack waits on an event, a queue or the like. A wait for an executor's result is work."""
-    modules = [frame.f_globals.get("__name__") for frame in stack]
-    if stack and stack[0].f_code is threading.Condition.wait.__code__:
+    modules = [call.module for call in stack]
+    if stack and stack[0].code is threading.Condition.wait.__code__:
         return "concurrent.futures._base" not in modules
     return not _ASYNC_WAITS.isdisjoint(modules)

@@ -7,7 +7,6 @@ call.
 
 from __future__ import annotations
 
-import sys
 import threading  # noqa: TID251 - this must keep running while the engine's thread is blocked
 import traceback
 from collections.abc import Callable, Iterable, Iterator
@@ -16,6 +15,7 @@ from typing import Final
 
 from tauraft.server.state_machine import Handler, HandlerMonitor
 from tauraft.util.logs import get_logger
+from tauraft.util.stacks import stack_of_thread
 
 CHECK_EVERY_S: Final = 1.0
 FIRST_REPORT_CHECKS: Final = 5
@@ -65,11 +65,12 @@ class Watchdog:
         self._on_check(handler is not None and self._checks >= FIRST_REPORT_CHECKS)
         if handler is None or self._checks % REPEAT_REPORT_CHECKS != FIRST_REPORT_CHECKS:
             return
-        frame = sys._current_frames().get(self._watched_thread)
+        calls = stack_of_thread(self._watched_thread)[:STACK_FRAMES]
+        lines = [traceback.FrameSummary(code.co_filename, line, code.co_name) for code, line, _ in reversed(calls)]
         _log.error(
             "%s: the handler %s/%s has not returned for %.0f s, and the node is blocked until it does. Its stack:\n%s",
             namespace,
             *handler,
             self._checks * CHECK_EVERY_S,
-            "".join(traceback.format_stack(frame, STACK_FRAMES)).rstrip() if frame else "unknown",
+            "".join(traceback.format_list(lines)).rstrip() or "unknown",
         )
