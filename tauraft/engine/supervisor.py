@@ -67,6 +67,7 @@ class Supervisor:
 
     - ``name``: What the log calls this run.
     - ``grace``: The seconds between the SIGTERM of ``terminate`` and the SIGKILL that follows it.
+    - ``logs_traceback``: Whether this process logs the traceback if a function raises an exception.
 
     These attributes describe a run that has ended:
 
@@ -76,12 +77,12 @@ class Supervisor:
     - ``got_sigterm``: Whether the child or its guard got a SIGTERM that did not come from this object.
     """
 
-    def __init__(self, name: str, grace: float | timedelta) -> None:
+    def __init__(self, name: str, grace: float | timedelta, *, logs_traceback: bool = True) -> None:
         self.check_platform("a supervised child process")
         self.traceback = self.warning = ""
         self.has_expired = self.got_sigterm = False
         self._tenures: dict[int, Any] = {}  # by the field of ``RunState`` that has their deadline
-        self._name = name
+        self._name, self._logs_traceback = name, logs_traceback
         self._grace_s = as_seconds(grace)
         self._library = forked_call.async_library_here()
         self._owner = os.getpid()
@@ -161,9 +162,9 @@ class Supervisor:
 
         The function's argument is a flag that SIGTERM sets. SIGTERM also raises ``stopped`` in the function, or cancels
         it if it is a coroutine. A coroutine runs under trio if this object was created under trio, and otherwise under
-        asyncio. The traceback of an exception is logged in this process. Processes that the function leaves behind are
-        terminated. The function does not notice a SIGTERM that comes from anywhere but this object. An exit with
-        code 0 counts as a return, unless the function was told to stop.
+        asyncio. Processes that the function leaves behind are terminated. The function does not notice a SIGTERM that
+        comes from anywhere but this object. An exit with code 0 counts as a return, unless the function was told to
+        stop.
         """
 
         def work(link: int, report: _Report) -> None:
@@ -233,7 +234,8 @@ class Supervisor:
         error, trace = self._reports.get("result") or (None, None)
         if trace:
             self.traceback = trace
-            _log.error("%s raised an exception in its child process\n%s", self._name, trace)
+            if self._logs_traceback:
+                _log.error("%s raised an exception in its child process\n%s", self._name, trace)
         return code, error
 
     def send_signal(self, number: int) -> None:

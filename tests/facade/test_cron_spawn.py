@@ -422,3 +422,11 @@ def test_process_true_logs_its_danger_and_its_replacement(caplog):
     MemoryCluster().cron("@yearly", name="job", process=True)(print)
     [(_, level, message)] = caplog.record_tuples
     assert level == logging.WARNING and "lose committed data" in message and 'process="spawn"' in message
+
+
+def test_a_repeated_error_is_logged_without_its_traceback(application, caplog):
+    with application("@spawned\ndef job(tick): 1 / 0").cluster as cluster:
+        assert [run(cluster)[0] for _ in range(2)] == ["FAILED"] * 2
+    first, second = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+    assert "Traceback" in first and "1 / 0" in first
+    assert second.endswith("\nZeroDivisionError: division by zero (the same traceback was logged earlier)")

@@ -21,6 +21,7 @@ from tauraft.handle import (
     Tasks,
     Work,
 )
+from tauraft_primitives.cron.failure_log import FailureLog
 from tauraft_primitives.cron.messages import (
     AwaitFailure,
     Failure,
@@ -42,6 +43,7 @@ class Callbacks:
         self.of_function: dict[str, Callable[[TickRow], object]] = {}
         self.is_closing = False
         self.in_progress: set[Work] = set()
+        self.failure_log = FailureLog(work.holder)  # the runs share it
         self._work, self._holder = work, work.holder
         self._listening_in: Tasks | None = None
         self._is_refused = False  # the cluster was below level 4 when this process last subscribed
@@ -128,10 +130,13 @@ class Callbacks:
             if (callback := self.of_function.get(failure.function)) is not None:
                 try:
                     Calls.in_background(callback, row)
-                except Exception:
-                    logger.exception(
-                        "the on_failure callback of %r failed for job %r", failure.function, failure.row.job
+                except Exception as error:
+                    function, job = failure.function, failure.row.job
+                    subject, message = (
+                        f"the on_failure callback of {function!r}",
+                        "the on_failure callback of %r failed for job %r",
                     )
+                    self.failure_log.raised(subject, job, error, message, function, job)
             with suppress(errors.Shutdown):
                 self._holder.submit_soon(Reported(failure.id))
         finally:

@@ -37,10 +37,10 @@ from tauraft.handle import (
     in_words,
 )
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome, is_from_sigterm
+from tauraft_primitives.cron.failure_log import FailureLog
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitStop, Begun
 from tauraft_primitives.cron.tracebacks import traceback_of
 
-logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 REPORT_S: Final = 1.0  # the time to report the end of a child process that had to be killed
 POLL_S: Final = 0.1  # the polling interval for a thread that has outlived its session
 _WAS_LOST: Final = "LockLost: the run was lost, timed out or replaced, and was cancelled"
@@ -121,11 +121,18 @@ class AsyncAttempt:
     """
 
     def __init__(
-        self, holder: AsyncHolder, tasks: AsyncTasks, assigned: Assigned, confirmed: Confirmed, started: float
+        self,
+        holder: AsyncHolder,
+        tasks: AsyncTasks,
+        log: FailureLog,
+        assigned: Assigned,
+        confirmed: Confirmed,
+        started: float,
     ) -> None:
         begun, recall, is_supervised = confirmed
         self.assigned, self.begun, self.started = assigned, begun, started
-        self._holder, self._tasks = holder, tasks
+        self._holder, self._tasks, self._log = holder, tasks, log
+        self.subject = f"the function {begun.function!r}"  # for the summaries in the log
         # ``tenure`` is lost when the function has to stop, and ``_limit`` when another run may get this one's place.
         self.tenure = self._limit = holder.tenure(ttl=begun.timeout, started=started, renewal=None, recall=recall)
         if is_supervised:
@@ -189,7 +196,7 @@ class AsyncAttempt:
                     await self._call(function, tick)
         except Exception as error:
             if not (isinstance(error, errors.LockLost) and error.token == assigned.token):
-                logger.error("job %r failed", assigned.job, exc_info=error)
+                self._log.raised(self.subject, assigned.job, error, "job %r failed", assigned.job)
                 outcome = Outcome(
                     in_words(error, MAX_ERROR_BYTES), output=traceback_of(error), got_sigterm=is_from_sigterm(error)
                 )
@@ -198,10 +205,12 @@ class AsyncAttempt:
         finally:
             # The error's traceback refers to this object. That cycle would keep the function's variables in memory.
             self._is_awaited, self._raised = False, None
-        if not self.is_lost and outcome.error != _WAS_LOST:
-            if outcome.error is not None:
-                level = logging.WARNING if outcome.is_logged else logging.ERROR
-                logger.log(level, "job %r failed: %s", assigned.job, outcome.error)
+        job, text = assigned.job, outcome.error
+        if text is not None and outcome.traceback:
+            self._log.raised_in_child(self.subject, job, text, outcome.traceback)
+        if not self.is_lost and text != _WAS_LOST:
+            if text is not None and not outcome.traceback:
+                self._log.failed(self.subject, job, text, logging.ERROR, "job %r failed: %s", job, text)
             return outcome, True
         return self._after_loss(outcome)
 
@@ -214,7 +223,8 @@ class AsyncAttempt:
         )
         if not self._tasks.is_closed:
             why = "timed out" if has_timed_out else "was cancelled or replaced, or its session was lost"
-            logger.warning("%s has stopped, because it %s", run_in_words(self.assigned), why)
+            message, run = "%s has stopped, because it %s", run_in_words(self.assigned)
+            self._log.failed(self.subject, self.assigned.job, f"the run {why}", logging.WARNING, message, run, why)
         error = f"TimeoutError: it ran longer than {timeout:g} s" if has_timed_out else _WAS_LOST
         return replace(outcome, error=error), counts
 

@@ -36,7 +36,7 @@ class Outcome:
     exit_code: int | None = None
     output: str = ""
     is_interrupted: bool = False  # something other than the job has disturbed the process (SAFETY 102)
-    is_logged: bool = False  # the log already has the error, which an error tracker must not count twice
+    traceback: str = ""  # the whole traceback of a function that has raised an exception in a child process
     got_sigterm: bool = False  # the signal may come from a stop of the service, or from the job itself
 
 
@@ -123,7 +123,7 @@ def _outcome_of_call(supervisor: Supervisor, code: int, error: str | None) -> Ou
     output = shortened("\n".join(filter(None, [supervisor.traceback, supervisor.warning])))
     if error is not None:
         error = error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore")
-        return Outcome(error, output=output, is_logged=bool(supervisor.traceback))
+        return Outcome(error, output=output, traceback=supervisor.traceback)
     return outcome_of_exit(code) if code else Outcome(None, output=output)
 
 
@@ -132,7 +132,7 @@ class SupervisedChild:
 
     def __init__(self, job: str, run: Callable[[Supervisor], Outcome]) -> None:
         Supervisor.check_platform(f"the option `process` of job {job!r}")
-        self._supervisor = Supervisor(f"job {job!r}", STOP_S)
+        self._supervisor = Supervisor(f"job {job!r}", STOP_S, logs_traceback=False)  # ``failure_log.py`` logs it
         self._run = run
 
     def bind(self, tenure: Tenure, limit: Tenure) -> None:

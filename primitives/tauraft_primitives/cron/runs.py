@@ -63,7 +63,7 @@ class AsyncRuns:
         self.is_closing = False
         self._holder, self._functions, self._serving = holder, functions, serving
         self._admission, self._limits = admission, limits
-        self._tasks = AsyncTasks()
+        self._tasks, self._failure_log = AsyncTasks(), callbacks.failure_log
         self._protocol, self._repeats = AsyncRunProtocol(holder, serving, callbacks), AsyncRepeats(holder)
         self._live: dict[int, AsyncAttempt] = {}  # by token
         self._lost: dict[int, AsyncAttempt] = {}  # by token; the engine's thread adds to it
@@ -120,6 +120,7 @@ class AsyncRuns:
                         run_in_words(run.assigned),
                     )
                 run.stop()
+        self._failure_log.summarize()
 
     async def wait(self, timeout: float) -> None:
         await self._tasks.wait(timeout)
@@ -180,7 +181,7 @@ class AsyncRuns:
         if confirmed is None:
             return
         try:
-            run = self._live[token] = AsyncAttempt(holder, self._tasks, assigned, confirmed, started)
+            run = self._live[token] = AsyncAttempt(holder, self._tasks, self._failure_log, assigned, confirmed, started)
         except errors.SessionLost:
             return  # the cluster has ended the run
         try:
@@ -190,7 +191,7 @@ class AsyncRuns:
             # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
             # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
             if not self._serving.is_stopping:
-                logger.error("job %r was interrupted", assigned.job, exc_info=error)
+                self._failure_log.raised(run.subject, assigned.job, error, "job %r was interrupted", assigned.job)
                 holder.submit_soon(Finish(token, in_words(error, MAX_ERROR_BYTES)))
             raise
         else:
@@ -206,7 +207,7 @@ class AsyncRuns:
         """Return whether a run has failed while this process was being stopped (SAFETY 102)."""
         if outcome.error is None:
             return False
-        is_from_child = outcome.exit_code is not None or outcome.is_logged
+        is_from_child = outcome.exit_code is not None or bool(outcome.traceback)
         if outcome.got_sigterm or (not is_from_child and "interpreter shutdown" in outcome.error + outcome.output):
             # The stop can reach this object late. A server first finishes its requests, and Python first waits for the
             # threads of its pools.

@@ -1,4 +1,4 @@
-"""Fits the traceback of a failed run into the run's stored output. The process's log has the whole traceback.
+"""Fits the traceback of a failed run into the run's stored output, and tells different tracebacks apart.
 
 This works on text, because the traceback of a child process arrives as text.
 """
@@ -16,6 +16,7 @@ from tauraft_primitives.cron.messages import MAX_OUTPUT_BYTES
 _HEADER: Final = "Traceback (most recent call last):\n"
 _GAP: Final = "\n  [...]\n"
 _CARETS: Final = re.compile(r"^ +[~^]+\n", re.MULTILINE)
+_PLACE: Final = re.compile(r'^[ |]+File (".*", line \d+)', re.MULTILINE)
 # The frames through which the runner calls a job's function.
 _CALLERS: Final = re.compile(
     f"(?<={re.escape(_HEADER)})"
@@ -24,11 +25,21 @@ _CALLERS: Final = re.compile(
 
 
 def traceback_of(error: Exception) -> str:
-    """Return the shortened traceback of ``error``, or "" if the exception's own code keeps it from being formatted."""
+    """Return the shortened traceback of ``error``."""
+    return shortened(whole_traceback_of(error))
+
+
+def whole_traceback_of(error: BaseException) -> str:
+    """Return the traceback of ``error``, or "" if the exception's own code keeps it from being formatted."""
     try:
-        return shortened("".join(format_exception(error)))
+        return "".join(format_exception(error))
     except Exception:
         return ""
+
+
+def places_in(trace: str) -> frozenset[str]:
+    """Return the files and lines that a traceback passes. They depend neither on messages nor on a recursion's depth."""
+    return frozenset(_PLACE.findall(trace))
 
 
 def shortened(trace: str) -> str:

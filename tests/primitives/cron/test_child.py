@@ -122,8 +122,13 @@ def test_each_kind_of_child_failure_gives_its_error_text_and_exit_code(
     assert found.output.endswith(str(found.error)) if "Error" in str(found.error) else found.output == ""
 
 
-def test_the_parent_logs_the_traceback(caplog: pytest.LogCaptureFixture) -> None:
-    assert "1 / 0" in run(lambda tick: 1 / 0).output
+def test_the_outcome_has_the_traceback() -> None:
+    outcome = run(lambda tick: 1 / 0)
+    assert "1 / 0" in outcome.output and "1 / 0" in outcome.traceback
+
+
+def test_a_supervisor_logs_the_traceback_by_default(caplog: pytest.LogCaptureFixture) -> None:
+    Supervisor("job", 1).run_function(lambda flag: 1 / 0, RuntimeError())
     assert "Traceback" in caplog.text and "1 / 0" in caplog.text
 
 

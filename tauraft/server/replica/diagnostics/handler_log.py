@@ -1,4 +1,4 @@
-"""Writes the messages that handlers pass to ``context.log``, and throttles those of the queues.
+"""Writes the messages that handlers pass to ``context.log``, and throttles those of the queues and of cron.
 
 The queues warn about single puts, which a producer may repeat thousands of times a second. Their state machine cannot
 remember what it has logged without changing the replicated state, so the leader remembers it here.
@@ -6,10 +6,12 @@ remember what it has logged without changing the replicated state, so the leader
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Final
 
 from tauraft.limits import SECOND_NS
+from tauraft.server.replica.diagnostics import cron_warnings
 from tauraft.util.logs import get_logger
 
 THROTTLED_PLUGIN: Final = "tauraft.queues"
@@ -24,6 +26,7 @@ class HandlerLog:
         self._namespace, self._now_ns = namespace, now_ns
         self._written: set[str] = set()
         self._period_began_ns = 0
+        self._cron_warnings = cron_warnings.CronWarnings()
 
     def write(self, plugin: str, severity: int, message: str) -> None:
         if plugin == THROTTLED_PLUGIN:
@@ -34,4 +37,8 @@ class HandlerLog:
             self._written.add(message)
             omitted = "further warnings about queues" if len(self._written) == MAX_MESSAGES else "repeats"
             message += f" ({omitted} are not logged for up to an hour)"
+        elif plugin == cron_warnings.PLUGIN and severity == logging.WARNING:
+            if (admitted := self._cron_warnings.admit(message, self._now_ns())) is None:
+                severity = logging.DEBUG
+            message = admitted or message
         get_logger(plugin).log(severity, "%s: %s", self._namespace, message)
