@@ -705,6 +705,8 @@ class CommandService:
                 self._session_event(self._replica.applied_index, SessionEvent("ended", session))
                 self._watch_process_of(session)  # the session may only have been revoked
         self._commands.recheck_all()
+        if self._keepalives.is_unanswered:  # the state keeps no answers to keepalives, so the clients must repeat them
+            self._keepalives.ask_clients(self._clock())
         self._sweep_soon()
 
     def _session_event(self, index: int, event: SessionEvent) -> None:

@@ -18,7 +18,7 @@ from tauraft.server.state_machine.batch import (
     unpack_items,
 )
 from tauraft.server.state_machine.change_log import ChangeLog, RevisionChanges, weigh_value
-from tauraft.server.state_machine.divergence import AGAIN_NS, DigestVote, Verdict, unpack_parts
+from tauraft.server.state_machine.divergence import AGAIN_NS, SHARED, DigestVote, Verdict, unpack_parts
 from tauraft.server.state_machine.floors import BLIND_STEP, Floor, choose_floor
 from tauraft.server.state_machine.handlers.interpreter import has_spare_stack
 from tauraft.server.state_machine.handlers.monitor import Handler, HandlerMonitor, handler_that_raised
@@ -56,7 +56,8 @@ __all__ = [
     "BatchError", "ChangeLog", "Difference", "EditedRegistry", "Explanations", "Floor", "Handler", "HandlerMonitor",
     "ImageReader", "Item", "DigestVote", "LenientRegistry", "MAX_FIRED_PER_ENTRY", "Machine", "MemoryRow", "Migration",
     "NotYet", "Outcome", "PluginErrors", "PreparedState", "REVISIONS", "Receipt", "RecoveryMachine", "RefusedTimer",
-    "RefusedTimers", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
+    "RefusedTimers", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SHARED",
+    "SessionEvent",
     "StoredState", "TimerUnits", "Trial", "TrialState", "Trials", "UnopenedSessions", "Verdict", "beyond_schema",
     "certain_session_ids", "choose_floor", "decode_batch", "decode_fields", "describe_rows", "encode_batch",
     "encode_fields", "explain", "handler_that_raised", "has_fewer_rows", "has_spare_stack", "has_unnoticed_edits",

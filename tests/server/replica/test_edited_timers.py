@@ -1,4 +1,4 @@
-"""Tests that locks stay exclusive while followers run a plugin whose timers were edited (SAFETY 99)."""
+"""Tests members that run a plugin whose timers were edited: locks stay exclusive (SAFETY 99), and are not lost."""
 
 from datetime import timedelta
 
@@ -63,3 +63,61 @@ def test_a_timer_that_is_due_only_on_a_follower_does_not_shift_its_tokens():
         cluster.advance(1.1)
         hold = at_follower.lock("books").acquire()
         assert hold.token == at_leader.lock("books").info().token
+
+
+def hold_seats(cluster, seats, seconds):
+    client = cluster.client(cluster.leader)
+    for number in range(2 * seconds):
+        client.submit(seats.hold(str(number)))
+        cluster.advance(0.5)
+
+
+@pytest.mark.parametrize(
+    ("usual_s", "edited_s", "copies"), [(3_600, 7_200, range(1, 2)), (5, 7_200, range(8, 16)), (7_200, 5, range(8, 16))]
+)
+def test_a_member_whose_timers_differ_keeps_its_locks_and_pauses_only_for_long_delays(usual_s, edited_s, copies):
+    seats = seats_held_for(usual_s)
+    with SimulatedCluster(plugins=[seats], seed=1) as cluster:
+        _, (follower, _) = roles_in(cluster)
+        cluster.upgrade([seats_held_for(edited_s)], replicas=[follower])
+        hold = cluster.client(follower).lock("books").acquire()
+        machine = cluster.world.nodes[follower].replica.machine
+        before = machine.generation
+        hold_seats(cluster, seats, 24)
+        assert not hold.lost.is_set()
+        assert machine.generation - before in copies
+
+
+def test_the_plugin_whose_timers_differ_is_named_once_in_the_log_and_in_the_status(caplog):
+    class Notes(FSM, name="acme.notes"):
+        notes: Table[str, bool]
+
+        @applies
+        def put(self, context: Context, name: str) -> None:
+            self.notes[name] = True
+
+    seats = seats_held_for(20)
+    with SimulatedCluster(plugins=[seats, Notes], seed=1) as cluster:
+        _, (follower, healthy) = roles_in(cluster)
+        cluster.upgrade([seats_held_for(30), Notes], replicas=[follower])
+        cluster.client().submit(Notes.put("a"))
+        hold_seats(cluster, seats, 10)
+        (logged,) = [text for text in caplog.messages if "copying them from the leader" in text]
+        assert "probably those of acme.seats;" in logged
+        cluster.advance(10)
+
+        def is_named(number):
+            return any("those of acme.seats (" in text for text in cluster.client(number).status().warnings)
+
+        assert (is_named(follower), is_named(healthy)) == (True, False)
+
+
+@pytest.mark.soak
+def test_a_rolling_edit_of_a_short_delay_does_not_suspend_the_plugin():
+    seats = seats_held_for(5)
+    with SimulatedCluster(plugins=[seats], seed=1) as cluster:
+        leader, followers = roles_in(cluster)
+        for number in (*followers, leader):
+            cluster.upgrade([seats_held_for(10)], replicas=[number])
+            hold_seats(cluster, seats, 12)
+        assert not any(row.suspended for _, row in cluster.world.nodes[leader].replica.machine.system.manifest.items())
