@@ -600,9 +600,18 @@ class Primitives(With):
         from tauraft_primitives.cron.options import plan_of
 
         policy = Policy(
-            run_on, delivery, misfire, as_seconds(grace), overlap, retries, as_seconds(backoff), as_seconds(timeout),
-            as_seconds(jitter), gap, repeat
-        )  # fmt: skip
+            run_on=run_on,
+            delivery=delivery,
+            misfire=misfire,
+            grace=as_seconds(grace),
+            overlap=overlap,
+            retries=retries,
+            backoff=as_seconds(backoff),
+            timeout=as_seconds(timeout),
+            jitter=as_seconds(jitter),
+            gap=gap,
+            repeat=repeat,
+        )
         plan = plan_of(None, None, start, end)
         cron = self.background(Cron)
         self._tell_cron = cron.application_stops
