@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tauraft.errors import InvalidArgument, Refused
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.replica import Replica
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
@@ -177,7 +177,7 @@ async def test_the_chaos_test_recovers_the_survivor_that_has_applied_most(world:
 def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """The recovering member goes on if the answer is lost, so the member that answers must compare the logs too."""
     followed: list[bytes] = []
-    monkeypatch.setattr("tauraft.simulator.world.Surroundings", partial(Surroundings, await_successor=followed.append))
+    monkeypatch.setattr("tauraft.simulator.world.NodeServices", partial(NodeServices, await_successor=followed.append))
 
     async def story(world: World) -> None:
         ahead, behind = await leave_unequal_survivors(world)

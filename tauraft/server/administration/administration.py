@@ -32,7 +32,7 @@ from tauraft.server.administration.members.removal_watch import RemovalWatch
 from tauraft.server.administration.members.reservations import Reservations
 from tauraft.server.administration.members.stopping import Stopping
 from tauraft.server.administration.members.transfer import await_successor, transfer_leadership
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.recovery import Recovery
 from tauraft.server.administration.waiting import ask_while_leading, must_lead, wait_or_raise
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
@@ -42,22 +42,22 @@ from tauraft.util.addresses import meant_peer_id
 from tauraft.util.names import is_bundled
 
 ANSWER_TIMEOUT_S: Final = 5.0
-ALONE: Final = Surroundings()
+ALONE: Final = NodeServices()
 
 
 class Administration:
     """Handles the requests to one replica. Run ``run`` as a task, and call ``close`` before closing the replica."""
 
-    def __init__(self, replica: Replica, around: Surroundings = ALONE) -> None:
-        self._replica, self._around = replica, around
-        self.backups = Backups(replica, around)
+    def __init__(self, replica: Replica, services: NodeServices = ALONE) -> None:
+        self._replica, self._services = replica, services
+        self.backups = Backups(replica, services)
         reservations = self._reservations = Reservations(replica.clock_ns)
-        self.stopping = Stopping(replica, around, reservations)
-        membership = MembershipChanges(replica, around, reservations)
+        self.stopping = Stopping(replica, services, reservations)
+        membership = MembershipChanges(replica, services, reservations)
         self.add = membership.add
         self.asked_to_leave = trio.Event()  # set after each attempt of this member to leave; its waiter replaces it
-        healing, examination = Healing(replica, around), Examination(replica, around, reservations)
-        recovery = Recovery(replica, around)
+        healing, examination = Healing(replica, services), Examination(replica, services, reservations)
+        recovery = Recovery(replica, services)
         self._handlers: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
             "status": self._status,
             "members": self._members,
@@ -96,7 +96,7 @@ class Administration:
         """Do the background work until this task is cancelled."""
         async with trio.open_nursery() as tasks:
             tasks.start_soon(self.backups.run)
-            tasks.start_soon(RemovalWatch(self._replica, self._around).run)
+            tasks.start_soon(RemovalWatch(self._replica, self._services).run)
 
     def close(self) -> None:
         self.backups.close()
@@ -124,7 +124,7 @@ class Administration:
     async def _route(self, method: str, arguments: dict[str, Any]) -> Any:
         """Handle a request here, or forward it if it is for the leader."""
         rule = administration_rule(method)
-        if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._around.forward is not None:
+        if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._services.forward is not None:
             leader = self._replica.leader
             if leader is None:
                 raise NoLeader(f"no leader is known, so {method} could not be sent to it; nothing was done")
@@ -143,11 +143,11 @@ class Administration:
     async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
         """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
         replica = self._replica
-        assert self._around.forward is not None
+        assert self._services.forward is not None
         for name in ("peer_id", "to"):  # a leader with tauraft 0.3.0 or earlier accepts only full peer ids
             if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
                 arguments = {**arguments, name: member.peer_id}
-        ask = partial(self._around.forward, leader, method, arguments)
+        ask = partial(self._services.forward, leader, method, arguments)
         # A leaving member has little time, and repeats its request by itself.
         answer = await (ask_while_leading(replica, leader, ask) if arguments.get("is_leaving") else ask())
         if method == "transfer_leadership":
@@ -164,7 +164,7 @@ class Administration:
         return report.members(self._replica)
 
     async def _metrics(self, arguments: dict[str, Any]) -> Any:
-        return [[one.name, one.kind, one.value, one.labels] for one in self._around.measurements()]
+        return [[one.name, one.kind, one.value, one.labels] for one in self._services.measurements()]
 
     async def _keys(self, arguments: dict[str, Any]) -> Any:
         """Return one dict for each member, with the names of the encryption keys that the member accepts.
@@ -174,12 +174,12 @@ class Administration:
         If another member forwarded the request, return only this member's dict.
         """
         found: list[dict[str, Any]] = []
-        forward = self._around.forward
+        forward = self._services.forward
 
         async def ask(member: dict[str, Any]) -> None:
             about = {"peer_id": member["peer_id"], "host": member["host"], "keys": [], "problem": ""}
             if member["peer_id"] == self._replica.peer_id:
-                about["keys"] = list(self._around.key_names())
+                about["keys"] = list(self._services.key_names())
             elif FORWARDED in arguments or forward is None:
                 return
             else:
@@ -375,11 +375,11 @@ class Administration:
                 with trio.fail_after(ANSWER_TIMEOUT_S):
                     if member["peer_id"] == self._replica.peer_id:
                         told = await self.backups.snapshot({"index": index})
-                    elif self._around.forward is None:
+                    elif self._services.forward is None:
                         return
                     else:
                         at = LeaderInfo(member["peer_id"], tuple(member["addresses"]))
-                        told = await self._around.forward(at, "snapshot", {"index": index})
+                        told = await self._services.forward(at, "snapshot", {"index": index})
                 found["writing"] += "written" not in told
             except (TauraftError, trio.TooSlowError):
                 found["away"].append(member["host"] or member["peer_id"])

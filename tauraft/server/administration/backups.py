@@ -23,7 +23,7 @@ from tauraft.errors import InvalidArgument, Overloaded, Refused, Suspended
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.protocol import FORWARDED
 from tauraft.records import dataclass
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
 from tauraft.server.state_machine import read_header
 from tauraft.storage.file_system import FileSystem
@@ -49,8 +49,8 @@ class _OpenBackup:
 
 
 class Backups:
-    def __init__(self, replica: Replica, around: Surroundings) -> None:
-        self._replica, self._run, self._around = replica, replica.snapshots.run_in_worker, around
+    def __init__(self, replica: Replica, services: NodeServices) -> None:
+        self._replica, self._run, self._services = replica, replica.snapshots.run_in_worker, services
         self._open: dict[bytes, _OpenBackup] = {}  # by snapshot id
         self._has_work = trio.Event()
         self._is_wanted_in_memory = False
@@ -173,7 +173,7 @@ class Backups:
         if not isinstance(identifier, bytes) or type(offset) is not int or offset < 0:
             raise InvalidArgument("reading a backup needs its id (bytes) and an offset of 0 or more", option="id")
         replica, holder = self._replica, arguments.get("peer_id")
-        forward = self._around.forward
+        forward = self._services.forward
         if holder != replica.peer_id and isinstance(holder, str) and forward is not None and FORWARDED not in arguments:
             there: bytes = await forward(LeaderInfo(holder, replica.addresses_of(holder)), "read_backup", arguments)
             return there

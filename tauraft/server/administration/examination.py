@@ -17,7 +17,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.protocol import MalformedFrame
 from tauraft.server.administration import quota, report
 from tauraft.server.administration.members.reservations import Reservations
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import poll_until
 from tauraft.server.replica import HealthState, LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
@@ -33,10 +33,10 @@ Facts: TypeAlias = dict[str, Any]
 
 
 class Examination:
-    def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
+    def __init__(self, replica: Replica, services: NodeServices, reservations: Reservations) -> None:
         self._reservations = reservations
         self.incidents = IncidentLog(replica.clock_ns)
-        self._replica, self._clock, self._around = replica, replica.clock, around
+        self._replica, self._clock, self._services = replica, replica.clock, services
 
     async def examine(self, arguments: Facts) -> Facts:
         """Return the facts about this member."""
@@ -64,7 +64,7 @@ class Examination:
             # Check the reason for the suspension, because a plugin is also suspended while it is missing, or when its
             # timers hold back the cluster's clock.
             "diverged": [name for name, row in replica.machine.system.manifest.items() if "differ" in row.suspended],
-            **await self._around.facts_of_node(addresses),
+            **await self._services.facts_of_node(addresses),
         }
 
     async def examine_all(self, arguments: Facts) -> list[Facts]:
@@ -115,9 +115,11 @@ class Examination:
         try:
             if member == self._replica.me:
                 told |= await self.examine({})
-            elif self._around.ask is not None:
+            elif self._services.ask is not None:
                 with trio.fail_after(TIMEOUT_S):
-                    answer = await self._around.ask(LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {})
+                    answer = await self._services.ask(
+                        LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {}
+                    )
                 if answer.get("cluster_id", self._replica.cluster_id.hex()) == self._replica.cluster_id.hex():
                     told |= answer
                 else:  # the member was restored or recovered, so its facts describe another cluster

@@ -21,7 +21,7 @@ import trio
 from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
 from tauraft.protocol.system import Dissolve, Keep
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import wait_until
 from tauraft.server.replica import LeaderInfo, Replica, Rival
 from tauraft.server.state_machine import choose_floor, levels
@@ -44,8 +44,8 @@ AHEAD_OF_THE_CLOCK: Final = (
 
 
 class Healing:
-    def __init__(self, replica: Replica, around: Surroundings) -> None:
-        self._replica, self._around = replica, around
+    def __init__(self, replica: Replica, services: NodeServices) -> None:
+        self._replica, self._services = replica, services
 
     async def heal(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Keep one cluster and dissolve the others.
@@ -63,7 +63,7 @@ class Healing:
         contacts = _contacts(arguments.get("contacts", ()))
         if not contacts:
             with trio.move_on_after(LOOK_TIMEOUT_S):  # a node that has just started has not met the other cluster yet
-                await self._around.look_around()
+                await self._services.look_around()
         own, rivals = self._replica.cluster_id, self._replica.rivals.known()
         keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
         keep_ids = bool(arguments.get("keep_ids"))
@@ -134,7 +134,7 @@ class Healing:
 
     async def _ask(self, contacts: Contacts, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Send a request to the members of another cluster in turn, and return the first answer."""
-        forward, why = self._around.forward, "none is known"
+        forward, why = self._services.forward, "none is known"
         for peer_id, addresses in contacts if forward is not None else ():
             assert forward is not None
             try:

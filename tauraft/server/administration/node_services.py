@@ -31,7 +31,7 @@ async def _nothing(addresses: Sequence[str]) -> Mapping[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class NodeServices:
     """The node's services. The defaults suit a replica without a node, as in tests.
 
     - ``forward`` calls a member of this or another cluster on behalf of a client.

@@ -17,7 +17,7 @@ from tauraft.formation import CLUSTER_ID_BYTES
 from tauraft.limits import MAX_SESSION_TTL_S
 from tauraft.server.administration.forwarding import NO_ANSWER
 from tauraft.server.administration.healing import GREATEST
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.replica import LeaderInfo, Replica, name_of
 
 ANSWER_TIMEOUT_S: Final = 3.0
@@ -27,8 +27,8 @@ _REFUSED: Final = "recovery-refused"
 
 
 class Recovery:
-    def __init__(self, replica: Replica, around: Surroundings) -> None:
-        self._replica, self._around = replica, around
+    def __init__(self, replica: Replica, services: NodeServices) -> None:
+        self._replica, self._services = replica, services
         self._attempts = 0  # the calls that are checking a recovery of this member, or have requested it
         self._announced: dict[str, float] = {}  # when each other member last announced its own recovery, by peer id
 
@@ -38,7 +38,7 @@ class Recovery:
         A recovery stops this replica, and so breaks the caller's link. The caller then repeats the call, and gets the
         outcome from the next replica. Raises ``Refused`` if the cluster is not lost, or another member has more of it.
         """
-        recoverer, successor = self._around.recoverer, _successor(arguments)
+        recoverer, successor = self._services.recoverer, _successor(arguments)
         if recoverer is None:
             raise _refusal("this node cannot be recovered while it runs, so stop it first")
         if successor is not None and (outcome := recoverer.outcome(successor)) is not None:
@@ -74,7 +74,7 @@ class Recovery:
         if successor is not None:
             self._announced[arguments["peer_id"]] = trio.current_time()
             if tuple(arguments["log"]) >= self._standing()["log"]:  # the caller goes on if this answer is lost
-                self._around.await_successor(successor)
+                self._services.await_successor(successor)
         return self._standing() | {"is_recovering": self._attempts > 0}
 
     def _standing(self) -> dict[str, Any]:
@@ -86,7 +86,7 @@ class Recovery:
 
         Raises ``Refused`` if a member takes part in Raft but does not answer, because it may vote or have the best log.
         """
-        replica, ask = self._replica, self._around.ask
+        replica, ask = self._replica, self._services.ask
         assert ask is not None
         arguments = {"cluster_id": replica.cluster_id, "successor": successor, "peer_id": replica.peer_id}
         arguments["log"] = self._standing()["log"]

@@ -13,7 +13,7 @@ import trio
 from tauraft.facade.doctor.findings import examination
 from tauraft.node import facts
 from tauraft.server.administration.administration import Administration
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.replica.service_interface import LeaderInfo
 from tauraft.simulator.world import World
 from tauraft.storage.file_system import RealFile
@@ -29,7 +29,7 @@ def test_examine_all_reports_a_member_of_another_cluster_as_such() -> None:
         about: dict[str, Any] = await Administration(cluster[member.peer_id]).call("examine", {})
         return about | {"cluster_id": "c00bae"} if member.peer_id == "c" else about
 
-    examined = Administration(cluster["a"], Surroundings(ask=ask))
+    examined = Administration(cluster["a"], NodeServices(ask=ask))
     told = {one["peer_id"]: one for one in trio.run(examined.call, "examine_all", {})}
     assert "another cluster with the same name, c00bae" in told["c"]["error"] and "connected" not in told["c"]
     assert "error" not in told["b"] and "connected" in told["b"]
@@ -45,7 +45,7 @@ def test_a_probe_that_raises_on_the_examining_member_does_not_hide_the_others() 
     async def broken(addresses: object) -> dict[str, Any]:
         raise RuntimeError
 
-    examined = Administration(cluster["a"], Surroundings(ask=ask, facts_of_node=broken))
+    examined = Administration(cluster["a"], NodeServices(ask=ask, facts_of_node=broken))
     errors = [one.get("error") for one in trio.run(examined.call, "examine_all", {})]
     assert errors == ["the check failed with RuntimeError", None, None]
 
@@ -65,7 +65,7 @@ async def test_a_voter_that_has_just_frozen_is_an_urgent_finding(world: World, a
         node = next(node for node in running if node.peer_id == member.peer_id)
         return await node.administration.call(method, arguments)
 
-    told = await Administration(running[asked].replica, Surroundings(ask=ask)).call("examine_all", {})
+    told = await Administration(running[asked].replica, NodeServices(ask=ask)).call("examine_all", {})
     first = examination(told).findings[0]
     assert first.is_urgent and first.text.endswith("2 of 3 voters answer")
 

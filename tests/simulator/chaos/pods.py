@@ -261,7 +261,13 @@ def assembling_pods() -> Iterator[None]:
 
 
 async def _assemble(
-    record: Any, open_log: Any, snapshots: Any, transport: Transport, config: ReplicaConfig, around: Any, **options: Any
+    record: Any,
+    open_log: Any,
+    snapshots: Any,
+    transport: Transport,
+    config: ReplicaConfig,
+    services: Any,
+    **options: Any,
 ) -> Assembly:
     assert isinstance(config.engine, _Engine)
     pod = config.engine.pod
@@ -271,7 +277,7 @@ async def _assemble(
         snapshot_commands=pod.world.snapshot_commands,
         whereabouts=replace(config.whereabouts, host=pod.peer_id),
     )
-    assembly = await assemble(record, open_log, snapshots, transport, config, around, **options)
+    assembly = await assemble(record, open_log, snapshots, transport, config, services, **options)
     transport.serve(config.namespace + SOCKET, partial(serve_socket, assembly.service))
     pod.assemblies, pod.incarnation = {config.namespace: assembly}, record.incarnation
     pod.replica, pod.administration, pod.service = assembly.replica, assembly.administration, assembly.service

@@ -36,7 +36,7 @@ from tauraft.server.administration.members.quorum_safety import Objection, Stand
 from tauraft.server.administration.members.reservations import Reservations
 from tauraft.server.administration.members.roll_call import RollCall
 from tauraft.server.administration.members.transfer import transfer_leadership
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import ask_while_leading, must_lead, poll_until, wait_or_raise, wait_until
 from tauraft.server.replica import HealthState, LeaderInfo, Replica, name_of, spare_voters
 
@@ -57,8 +57,8 @@ class IdentityInUse(Refused):
 class MembershipChanges:
     """Adds, promotes and removes members. Each method raises ``NotLeader`` on a follower."""
 
-    def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
-        self._replica, self._around, self._reservations = replica, around, reservations
+    def __init__(self, replica: Replica, services: NodeServices, reservations: Reservations) -> None:
+        self._replica, self._services, self._reservations = replica, services, reservations
         # The members whose removal was requested. They are avoided as successors, because they would only have to
         # transfer leadership again.
         self._leaving: set[Member] = set()
@@ -149,7 +149,7 @@ class MembershipChanges:
                 return None  # Raft refuses an invalid change and gives the reason, even with force
             return objection_to_change(raft.membership, after, standings)
 
-        objection = await RollCall(self._replica, self._around, self._reservations, [step.member]).objection(judge)
+        objection = await RollCall(self._replica, self._services, self._reservations, [step.member]).objection(judge)
         if objection is in_progress:
             raise Refused("change-refused", f"{refusal}: {objection.reason}; try again shortly", retry_after=0.5)
         if objection is not None:
@@ -193,7 +193,7 @@ class MembershipChanges:
         must_lead(self._replica)
         peer_id, address = arguments["peer_id"], arguments.get("address")
         known = member_named(self._replica, peer_id)
-        if known is None and address is not None and self._around.invite is not None:
+        if known is None and address is not None and self._services.invite is not None:
             known = await self._invite(peer_id, address)
         if known is None:
             raise Refused(
@@ -210,10 +210,10 @@ class MembershipChanges:
         await self._change(MembershipChange((step,)))
 
     async def _invite(self, peer_id: str, address: str) -> Member | None:
-        assert self._around.invite is not None
+        assert self._services.invite is not None
         with trio.move_on_after(INVITE_TIMEOUT_S):
             while True:
-                if not await self._around.invite(peer_id, (address,)):
+                if not await self._services.invite(peer_id, (address,)):
                     raise Refused(
                         "not-reachable", f"{peer_id} does not answer at {address}; nothing changed", retry_after=1.0
                     )
@@ -254,11 +254,11 @@ class MembershipChanges:
                 await self._change(change)  # this leader needs a successor first
         elif not arguments.get("force"):
             await self._refuse_if_unsafe(change.steps[0], f"{name_of(self._replica, member)} was not removed")
-        if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
+        if member == me and self._services.forward is not None and self._replica.raft.membership.voters > {me}:
             # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
             # therefore transfers leadership first, and the new leader removes it.
             successor = await self._step_down()
-            ask = partial(self._around.forward, successor, "remove_server", {**arguments, "peer_id": me.peer_id})
+            ask = partial(self._services.forward, successor, "remove_server", {**arguments, "peer_id": me.peer_id})
             return await (ask_while_leading(self._replica, successor, ask) if arguments.get("is_leaving") else ask())
         await self._change(change)
         if len(change.steps) > 1:
@@ -299,7 +299,7 @@ class MembershipChanges:
                 return Objection("it is the only voter, and no learner is ready to take over", is_final=is_final)
 
         learners = raft.membership.learners if member in raft.membership.voters else ()
-        objection = await RollCall(replica, self._around, self._reservations, learners).objection(judge)
+        objection = await RollCall(replica, self._services, self._reservations, learners).objection(judge)
         if raft.membership.voters == {member} and (not change.steps if objection is None else objection.is_final):
             self._stopping_until_s = trio.current_time() + STOPPING_S
         if objection is not None:

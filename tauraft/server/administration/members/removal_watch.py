@@ -9,7 +9,7 @@ import trio
 
 from tauraft.core import Member
 from tauraft.server.administration.forwarding import NO_ANSWER
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.replica import LeaderInfo, Replica
 from tauraft.util.logs import get_logger
 
@@ -22,12 +22,12 @@ _log = get_logger("tauraft.node")
 class RemovalWatch:
     """Sets ``Replica.removed_at`` to the applied index of another member that does not list this one."""
 
-    def __init__(self, replica: Replica, around: Surroundings) -> None:
-        self._replica, self._around = replica, around
+    def __init__(self, replica: Replica, services: NodeServices) -> None:
+        self._replica, self._services = replica, services
 
     async def run(self) -> None:
         replica = self._replica
-        while self._around.ask is not None:
+        while self._services.ask is not None:
             while replica.raft.leader is not None:
                 await replica.leader_lost.wait()
             leader_known, pause_s = replica.leader_known, replica.timing.election_s
@@ -47,8 +47,10 @@ class RemovalWatch:
 
     async def _ask(self, member: Member) -> None:
         replica = self._replica
-        assert self._around.ask is not None
-        status = await self._around.ask(LeaderInfo(member.peer_id, replica.addresses_of(member.peer_id)), "status", {})
+        assert self._services.ask is not None
+        status = await self._services.ask(
+            LeaderInfo(member.peer_id, replica.addresses_of(member.peer_id)), "status", {}
+        )
         listed = {Member(one["peer_id"], one["incarnation"]) for one in status["members"]}
         if status["cluster_id"] == replica.cluster_id.hex() and replica.me not in listed:
             replica.removed_at = max(replica.removed_at, status["applied_index"])

@@ -18,7 +18,7 @@ from tauraft.errors import NotLeader, Refused, Unavailable
 from tauraft.protocol import MalformedFrame
 from tauraft.server.administration.members.quorum_safety import Objection, Standing, Standings
 from tauraft.server.administration.members.reservations import Reservations
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import poll_until
 from tauraft.server.replica import HealthState, LeaderInfo, Replica, confirm_read, name_of
 from tauraft.transport.transport import TransportError
@@ -44,9 +44,9 @@ class RollCall:
     """One check of which members are working right now. It covers the voters, and the learners in ``also``."""
 
     def __init__(
-        self, replica: Replica, around: Surroundings, reservations: Reservations, also: Collection[Member] = ()
+        self, replica: Replica, services: NodeServices, reservations: Reservations, also: Collection[Member] = ()
     ) -> None:
-        self._replica, self._around, self._reservations = replica, around, reservations
+        self._replica, self._services, self._reservations = replica, services, reservations
         self._also = frozenset(also)
         self._term, self._is_leader = replica.raft.term, replica.is_leader
         self._reserved_s: dict[Member, float] = {}  # has a value for each member that is confirmed
@@ -159,7 +159,7 @@ class RollCall:
         Return the member's ``own_answer``, or an empty dict if the member does not support this request.
         """
         health = self._replica.health.members().get(member)
-        if self._around.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
+        if self._services.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
             return {}  # a member that lacks a plugin answers no requests, so nobody can have reserved its stop
         try:
             return dict(await self._ask(member, "stop_reservation"))
@@ -167,7 +167,7 @@ class RollCall:
             return {}
 
     async def _ask(self, member: Member, method: str) -> Any:
-        assert self._around.ask is not None
-        return await self._around.ask(
+        assert self._services.ask is not None
+        return await self._services.ask(
             LeaderInfo(member.peer_id, self._replica.addresses_of(member.peer_id)), method, {}
         )

@@ -25,7 +25,7 @@ from tauraft.server.administration.members.lookup import member_named
 from tauraft.server.administration.members.quorum_safety import Objection, Standings, objection_to_stop
 from tauraft.server.administration.members.reservations import Reservations
 from tauraft.server.administration.members.roll_call import TIMEOUT_S as ROLL_CALL_S, RollCall, own_answer
-from tauraft.server.administration.node_services import Surroundings
+from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.replica import HealthState, LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
 
@@ -39,8 +39,8 @@ Verdict: TypeAlias = dict[str, Any]  # the fields of ``tauraft.types.StopVerdict
 class Stopping:
     """Handles the requests ``can_stop``, ``judge_stop`` and ``stop_reservation`` for one replica."""
 
-    def __init__(self, replica: Replica, around: Surroundings, reservations: Reservations) -> None:
-        self._replica, self._around, self._reservations = replica, around, reservations
+    def __init__(self, replica: Replica, services: NodeServices, reservations: Reservations) -> None:
+        self._replica, self._services, self._reservations = replica, services, reservations
         self._reserving = trio.Lock()  # without it, two simultaneous requests could refuse each other
         self._requests = 0
 
@@ -68,11 +68,11 @@ class Stopping:
         earlier.
         """
         is_working = self._is_working(member)
-        if self._around.forward is None or not (is_working or self._replica.is_connected(member.peer_id)):
+        if self._services.forward is None or not (is_working or self._replica.is_connected(member.peer_id)):
             return None
         with trio.move_on_after(math.inf if is_working else ROLL_CALL_S), suppress(Unavailable):
             try:
-                verdict: Verdict = await self._around.forward(self._where(member), "can_stop", arguments)
+                verdict: Verdict = await self._services.forward(self._where(member), "can_stop", arguments)
             except InvalidCommand:
                 return None
             return verdict
@@ -82,7 +82,7 @@ class Stopping:
 
     async def _judge_node(self, arguments: dict[str, Any]) -> Verdict:
         """Return whether this node can be stopped, by combining the results for all namespaces that it runs."""
-        parts = self._around.stopping_of_node() or {self._replica.namespace: self}
+        parts = self._services.stopping_of_node() or {self._replica.namespace: self}
         first, *others = sorted(parts)
         verdicts: dict[str, Verdict] = {}
         limiter = trio.CapacityLimiter(MAX_AT_ONCE)
@@ -134,9 +134,9 @@ class Stopping:
                 return self._verdict(member, None)
             return self._verdict(member, Objection(f"no leader is known ({replica.unavailable_reason or 'election'})"))
         try:
-            if not replica.is_leader and self._around.forward is not None:
+            if not replica.is_leader and self._services.forward is not None:
                 with suppress(InvalidCommand):  # the leader runs tauraft 0.3.0 or earlier, so this replica decides
-                    verdict: Verdict = await self._around.forward(leader, "judge_stop", arguments)
+                    verdict: Verdict = await self._services.forward(leader, "judge_stop", arguments)
                     return verdict
             return await self.judge(arguments)
         except TauraftError as error:
@@ -186,7 +186,7 @@ class Stopping:
                 return Objection("a membership change or an election is in progress")
             return objection_to_stop(raft.membership, member, standings)
 
-        return await RollCall(self._replica, self._around, self._reservations).objection(judge)
+        return await RollCall(self._replica, self._services, self._reservations).objection(judge)
 
     async def _tell(self, member: Member, arguments: dict[str, Any]) -> bool | None:
         """Ask a member to add or release a stop reservation.
@@ -197,11 +197,11 @@ class Stopping:
         if member == self._replica.me:
             await self.reservation(arguments)
             return True
-        if self._around.ask is None or not self._is_working(member):
+        if self._services.ask is None or not self._is_working(member):
             return False
         with trio.move_on_after(ROLL_CALL_S), suppress(Unavailable, TransportError, MalformedFrame, TimeoutError):
             try:
-                await self._around.ask(self._where(member), "stop_reservation", arguments)
+                await self._services.ask(self._where(member), "stop_reservation", arguments)
             except InvalidCommand:  # the member runs tauraft 0.3.0 or earlier
                 return False
             return True
