@@ -25,13 +25,14 @@ from tauraft.engine.processes import job_process
 from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.caller_core import check_consistency
-from tauraft.facade.sigterm import AsyncSigtermGuard, OnStop
+from tauraft.facade.sigterm import AsyncSigtermGuard
 from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.fsm.declarations.misuse import misplaced_arguments
 from tauraft.handle import (
+    ApplicationPhase,
     AsyncBackgroundWork,
     AsyncSignal,
     AsyncWatch,
@@ -146,7 +147,6 @@ class AsyncPrimitives(AsyncWith):
         self._kv: tauraft.AsyncKV | None = None
         self._background = caller.background = AsyncBackground()
         self._heeds_signals = signals
-        self._tell_cron: OnStop = lambda phase: None  # replaced by the first job, so that no other program imports cron
         self._sigterm: AsyncSigtermGuard | None = None
 
     def __repr__(self) -> str:
@@ -241,7 +241,7 @@ class AsyncPrimitives(AsyncWith):
     async def __aenter__(self) -> Self:
         if job_process.obeys_guard() or not (self._heeds_signals or self._needs_sigterm):
             return await self.start()
-        guard = AsyncSigtermGuard(lambda phase: self._tell_cron(phase))
+        guard = AsyncSigtermGuard(self._background.enter)
         try:
             await self.start()
         except BaseException as error:
@@ -277,9 +277,8 @@ class AsyncPrimitives(AsyncWith):
     def _around(self: Any, application: Callable[[], Any]) -> Any:
         """Return a context manager that runs this object around ``application()``. Only Starlette's lifespan uses it."""
         from tauraft.facade.lifespan import around
-        from tauraft_primitives.cron.handle import AsyncCron
 
-        return around(self, self.background(AsyncCron), application)
+        return around(self, application)
 
     # ---- building blocks for handles ----
 
@@ -401,6 +400,10 @@ class AsyncPrimitives(AsyncWith):
         """
         ttl_s = None if ttl is None else check_ttl(ttl)
         return self._caller.tenure(ttl=ttl_s, started=started, renewal=renewal, recall=recall)
+
+    def application_phase(self) -> ApplicationPhase:
+        """Return the application's phase, which ``tauraft.handle.ApplicationWork`` describes. This is for plugins."""
+        return self._background.application_phase
 
     def begin_work(self) -> Work:
         """Mark the start of work that ``close()`` should wait for. Call ``ended()`` on the result when it is done."""
@@ -612,9 +615,7 @@ class AsyncPrimitives(AsyncWith):
             repeat=repeat,
         )
         plan = plan_of(None, None, start, end)
-        cron = self.background(AsyncCron)
-        self._tell_cron = cron.application_stops
-        return cron.job(
+        return self.background(AsyncCron).job(
             spec, name, timezone, policy, plan, run_now=run_now, process=process, on_failure=on_failure,
             concurrency=concurrency
         )  # fmt: skip

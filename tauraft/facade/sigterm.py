@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 WAKE_EVERY_S: Final = 0.5
 
-# Called when a guard begins to wait for claims, and when it makes the block exit. It keeps new cron runs away.
+# Called when a guard begins to wait for claims, and when it makes the block exit. It gets the application's new phase.
 OnStop: TypeAlias = Callable[[Literal["draining", "shutdown"]], None]
 
 

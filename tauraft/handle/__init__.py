@@ -7,7 +7,7 @@ runs background work. If it awaits only what this module and ``tauraft.holds`` o
 A handle that acquires locks or similar *holds* takes an ``AsyncHolder`` instead, and builds on ``tauraft.holds``.
 ``AsyncHolder.tenure`` renews a hold in the background. If the renewals fail, it marks the hold as lost before the
 cluster expires the hold (SAFETY 2, 17). ``AsyncBackgroundWork`` is for work that starts and stops with the cluster
-object.
+object, and ``AsyncApplicationWork`` for work that also follows the application's lifespan.
 
 ``submitter.watch(TABLE, low="a/", high="a0")`` follows the rows in a range of keys. It yields a ``Frame`` for each
 command, with the rows that it changed, or a ``State`` with all current rows if changes were missed. ``map`` converts
@@ -54,6 +54,9 @@ from tauraft.handle.blocks import (
     With,
 )
 from tauraft.handle.protocols import (
+    ApplicationPhase,
+    ApplicationWork,
+    AsyncApplicationWork,
     AsyncBackgroundWork,
     AsyncHolder,
     AsyncSubmitter,
@@ -77,7 +80,8 @@ __all__ = [
     "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
     "With", "Work", "as_bytes", "as_seconds", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
     "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
-    "parse_seconds", "Acquisitions", "Supervisor", "despite_lost_holds",
+    "parse_seconds", "Acquisitions", "Supervisor", "despite_lost_holds", "ApplicationPhase", "ApplicationWork",
+    "AsyncApplicationWork",
 ]  # fmt: skip
 
 

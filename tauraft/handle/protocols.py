@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, Protocol, TypeVar, overload
+from typing import Any, Literal, Protocol, TypeAlias, TypeVar, overload
 
 from tauraft.client.watch import Frame, State
 from tauraft.engine import bridge
@@ -24,6 +24,9 @@ B = TypeVar("B")
 C = TypeVar("C")
 AsyncW = TypeVar("AsyncW", bound="AsyncBackgroundWork")
 W = TypeVar("W", bound="BackgroundWork")
+
+#: The phases of an application, in their order. ``ApplicationWork`` describes them.
+ApplicationPhase: TypeAlias = Literal["startup", "up", "draining", "shutdown"]
 
 
 class AsyncSubmitter(Protocol):
@@ -194,6 +197,9 @@ class _TenureMaker(Protocol):
         defines the commands with which this process learns of the revocation and responds.
         """
 
+    def application_phase(self) -> ApplicationPhase:
+        """Return the phase of this process's application, which ``ApplicationWork`` describes."""
+
     def begin_work(self) -> Work:
         """Record that this process has begun work whose result it will submit.
 
@@ -287,6 +293,8 @@ class AsyncBackgroundWork(_BackgroundWork):
 
     A cluster object can be closed and started again. Each start gets new ``tasks``, and calls ``on_start``,
     ``on_closing`` and ``on_stop`` at most once each.
+
+    If the work needs the application's resources, such as its database, derive it from ``AsyncApplicationWork``.
     """
 
     def __init__(self, holder: AsyncHolder) -> None:
@@ -323,6 +331,8 @@ class BackgroundWork(_BackgroundWork):
     Closing the cluster object calls ``on_closing``, tells the threads to stop, calls ``on_stop``, ends the session, and
     finally calls ``wait_stopped``. If one of your methods raises during the close, the exception is logged. The
     same happens if the process exits without a ``close()``, except that ``wait_stopped`` is not called.
+
+    If the work needs the application's resources, such as its database, derive it from ``ApplicationWork``.
     """
 
     def __init__(self, holder: Holder) -> None:
@@ -342,3 +352,51 @@ class BackgroundWork(_BackgroundWork):
         This is called during a close, after the tasks have been told to stop and the session has ended.
         """
         self.tasks.wait(timeout)
+
+
+# These hooks have their own classes, because a subclass of ``BackgroundWork`` may use their names for anything else.
+class _ApplicationWork:
+    def on_phase(self, phase: ApplicationPhase) -> None:
+        """Learn the application's phase. This is called before each ``on_start``, and whenever the phase changes.
+
+        This method must not block, because it may run in a signal handler. If it raises, the exception is logged.
+        """
+
+    def is_busy(self) -> bool:
+        """Return whether a lifespan's shutdown code must still wait. It waits for at most ``shutdown_timeout``.
+
+        This method is polled, and must not block. A close waits for ``holder.begin_work()`` instead, so use both.
+        """
+        return False
+
+
+class AsyncApplicationWork(_ApplicationWork, AsyncBackgroundWork):
+    """Background work that follows the application's lifespan, as cron does. See ``ApplicationWork`` for the phases."""
+
+    async def on_up(self) -> None:
+        """Begin to take work. This is called at most once per start, after ``on_start``, when the application is up.
+
+        In a lifespan, the server waits for this method, and an exception makes the startup fail. Otherwise an exception
+        is treated like one from ``on_start``.
+        """
+
+
+class ApplicationWork(_ApplicationWork, BackgroundWork):
+    """Background work that follows the application's lifespan, as cron does. ``AsyncApplicationWork`` is its async version.
+
+    Begin the work in ``on_up``, and take more only while ``holder.application_phase()`` is ``"up"``. The phases are:
+
+    - ``"startup"``, while the startup code of the lifespan that was passed to ``tauraft_integrations.starlette.lifespan``
+      runs. Only an async cluster object can have such a lifespan.
+    - ``"up"``, while the application serves.
+    - ``"draining"``, while a lifespan, or a SIGTERM that tauraft handles, waits for the work in progress.
+    - ``"shutdown"``, from the application's shutdown code or the close on, until the cluster object has started again.
+
+    Any phase but the last can be skipped.
+    """
+
+    def on_up(self) -> None:
+        """Begin to take work. This is called at most once per start, after ``on_start``, when the application is up.
+
+        An exception is treated like one from ``on_start``.
+        """

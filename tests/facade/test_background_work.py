@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -9,8 +10,9 @@ from typing import Any
 import anyio
 import pytest
 
+import tauraft
 from tauraft import errors
-from tauraft.handle import AsyncBackgroundWork, AsyncHolder, BackgroundWork, Holder
+from tauraft.handle import ApplicationWork, AsyncBackgroundWork, AsyncHolder, BackgroundWork, Holder
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
@@ -175,6 +177,31 @@ def test_work_that_has_begun_can_finish_during_a_graceful_close() -> None:
         finisher = cluster.background(Finisher)
         assert finisher.has_begun.wait(10)
     assert finisher.revision > 0
+
+
+class Follower(Recorder, ApplicationWork):
+    def on_up(self) -> None:
+        self._record("on_up")
+
+    def on_phase(self, phase: str) -> None:
+        self._record(phase)
+
+
+@pytest.mark.parametrize("is_added_first", [True, False])
+def test_without_a_lifespan_the_application_is_up_from_the_start_to_the_close(is_added_first: bool) -> None:
+    cluster = MemoryCluster()
+    if is_added_first:
+        cluster.background(Follower)
+    with cluster:
+        work = cluster.background(Follower)
+    assert work.calls == ["up", "start", "on_up", "closing", "shutdown", "stop", "wait"]
+
+
+def test_a_sigterm_begins_the_shutdown_before_the_block_is_left() -> None:
+    with pytest.raises(SystemExit), tauraft.Cluster("/raft/x", storage="memory", expect=1, signals=True) as cluster:
+        work = cluster.background(Follower)
+        signal.raise_signal(signal.SIGTERM)
+    assert work.calls == ["up", "start", "on_up", "shutdown", "closing", "stop", "wait"]
 
 
 class AsyncSleeper(AsyncBackgroundWork):

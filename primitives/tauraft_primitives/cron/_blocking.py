@@ -240,7 +240,8 @@ class Schedules:
 
     def _exempting(self) -> Cron | None:
         """Return this process's runner if the application's startup or shutdown code is running."""
-        cron = self._holder.background(Cron, create=False)
+        # That code may ask for a run before it declares the first function.
+        cron = self._holder.background(Cron, create=self._holder.application_phase() != "up")
         return cron if cron is not None and cron.admission.may_exempt else None
 
     def _function_of(self, name: str) -> str | None:

@@ -6,31 +6,18 @@ lifespan, the application always counts as up.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Literal, TypeAlias
-
-Phase: TypeAlias = Literal["startup", "up", "draining", "shutdown"]
+from tauraft.handle import ApplicationPhase
 
 
 class Admission:
     def __init__(self) -> None:
         self.enter("up")
 
-    def enter(self, phase: Phase) -> None:
+    def enter(self, phase: ApplicationPhase) -> None:
         self.phase = phase
         self.functions: set[str] = set()  # those of the exempt jobs
         self._jobs: set[str] = set()
         self._blocked_at_s = float("inf")
-
-    @contextmanager
-    def from_startup(self) -> Iterator[None]:
-        """Begin the startup. After the body, the cluster object can be started without a lifespan again."""
-        self.enter("startup")
-        try:
-            yield
-        finally:
-            self.enter("up")
 
     @property
     def is_up(self) -> bool:

@@ -239,7 +239,8 @@ class AsyncSchedules:
 
     def _exempting(self) -> AsyncCron | None:
         """Return this process's runner if the application's startup or shutdown code is running."""
-        cron = self._holder.background(AsyncCron, create=False)
+        # That code may ask for a run before it declares the first function.
+        cron = self._holder.background(AsyncCron, create=self._holder.application_phase() != "up")
         return cron if cron is not None and cron.admission.may_exempt else None
 
     async def _function_of(self, name: str) -> str | None:

@@ -22,14 +22,16 @@ from typing import Any, Final, TypeVar
 
 from tauraft import errors
 from tauraft.handle import (
-    AsyncBackgroundWork,
+    ApplicationPhase,
+    AsyncApplicationWork,
     AsyncCalls,
     AsyncHolder,
+    AsyncTasks,
     Supervisor,
     check_name,
     despite_lost_holds,
 )
-from tauraft_primitives.cron.admission import Admission, Phase
+from tauraft_primitives.cron.admission import Admission
 from tauraft_primitives.cron.attempt import AsyncTick
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.child import in_process
@@ -65,7 +67,7 @@ STUCK_STARTUP_S: Final = 280.0  # counted from the end of ``SLOW_STARTUP_S``
 PAUSE_S: Final = 0.05  # the polling interval while this process has as many runs as it may have
 
 
-class AsyncCron(AsyncBackgroundWork):
+class AsyncCron(AsyncApplicationWork):
     """Declares the jobs that were added with ``cluster.cron``, and runs their functions in this process."""
 
     def __init__(self, holder: AsyncHolder) -> None:
@@ -80,6 +82,8 @@ class AsyncCron(AsyncBackgroundWork):
         self._deleted: set[str] = set()  # the jobs that startup code has deleted, and that must not come back
         self._callbacks = AsyncCallbacks(self)
         self.admission = Admission()
+        self._created_in = holder.application_phase()
+        self._startup_timer = AsyncTasks()
         self._runs = self._new_runs()
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
@@ -176,21 +180,30 @@ class AsyncCron(AsyncBackgroundWork):
 
     async def on_start(self) -> None:
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
+        # If startup or shutdown code has declared the first job, it may be waiting for that job.
+        is_start = self._has_begun or self._created_in != self.admission.phase
         self._has_begun = True
-        if self.admission.is_stopping:  # a SIGTERM has ended the previous start
-            self.admission.enter("up")
         if self._runs.is_closing:  # the cluster object is restarting after a close
             self._runs = self._new_runs()
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
-            await self._join(is_start=True)
-        if self.admission.phase == "startup":
-            self.tasks.start(self._unblock_startup)
+            await self._join(is_start=is_start)
+        if self.admission.phase == "startup" and not self.tasks.is_closed:
+            self._startup_timer = AsyncTasks()
+            self._startup_timer.start(self._time_startup)
 
-    async def _unblock_startup(self) -> None:
-        """Take runs during a very long startup, because it may be waiting for one that it has not triggered."""
-        await self.tasks.pause(SLOW_STARTUP_S)
+    async def _time_startup(self) -> None:
+        """Take runs during a very long startup, because it may be waiting for one that it has not triggered.
+
+        The end of the startup cancels this task, so it leaves the commands to other tasks.
+        """
+        await self._startup_timer.pause(SLOW_STARTUP_S)
+        self.tasks.soon(self._unblock_first_runs)
+        await self._startup_timer.pause(STUCK_STARTUP_S)
+        self.tasks.start(self._unblock_all_runs)
+
+    async def _unblock_first_runs(self) -> None:
         if self.admission.phase == "startup" and self.functions:
             logger.warning(
                 "the application's startup may be waiting for a cron run, so jobs with run_now=True begin now, and all "
@@ -198,24 +211,31 @@ class AsyncCron(AsyncBackgroundWork):
             )  # fmt: skip
             for job in [one.job for one in self._declares.values() if one and one.run_now]:
                 await self.exempt(job, job)
-        await self.tasks.pause(STUCK_STARTUP_S)
-        if self.admission.phase == "startup":
-            await self.application_started()
 
-    async def application_started(self) -> None:
-        """Register the functions that had to wait for the application's startup."""
+    async def _unblock_all_runs(self) -> None:
         await self.tasks.settled()
-        self.admission.enter("up")
-        self._unregistered.update(dict.fromkeys(self.functions))
-        await self._join()
+        if self.admission.phase == "startup":
+            self.on_phase("up")
+            await self.on_up()
 
-    def application_stops(self, phase: Phase) -> None:
-        """Leave new runs and failure reports to other processes."""
-        if self._serves and self._offered() and not self.tasks.is_closed:
-            with suppress(errors.Shutdown), despite_lost_holds():
-                self.holder.submit_soon(self._registration(()))
+    def on_phase(self, phase: ApplicationPhase) -> None:
+        """Decide which runs may begin. From the drain on, leave new runs and failure reports to other processes."""
+        self._startup_timer.stop()
+        if phase in ("draining", "shutdown"):
+            if self._runs.is_closing:
+                return  # ``on_closing`` has unregistered this process
+            if self._serves and self._offered() and not self.tasks.is_closed:
+                with suppress(errors.Shutdown), despite_lost_holds():
+                    self.holder.submit_soon(self._registration(()))
+            self._callbacks.is_closing = True
+        elif self.admission.phase == "startup":
+            self._unregistered.update(dict.fromkeys(self.functions))
         self.admission.enter(phase)
-        self._callbacks.is_closing = True
+
+    async def on_up(self) -> None:
+        """Register the functions that had to wait for the application's startup."""
+        if self._unregistered:
+            await self._join()
 
     async def exempt(self, job: str, function: str) -> None:
         """Let ``job`` run here although the application is not up, because the application has asked for it."""
@@ -225,9 +245,8 @@ class AsyncCron(AsyncBackgroundWork):
             self._unregistered[function] = None
             await self._join()
 
-    @property
     def is_busy(self) -> bool:
-        """Whether a run or an ``on_failure`` callback is in progress."""
+        """Return whether a run or an ``on_failure`` callback is in progress."""
         return self._runs.is_busy or bool(self._callbacks.in_progress)
 
     def _offered(self) -> tuple[str, ...]:
@@ -240,11 +259,13 @@ class AsyncCron(AsyncBackgroundWork):
             self.holder.submit_soon(Register((), self.holder.whoami()))
 
     def on_stop(self) -> None:
+        self._startup_timer.stop()
         self._runs.stop()
 
     async def wait_stopped(self, timeout: float) -> None:
         """Wait for the functions that are still running."""
         await self._runs.wait(timeout)
+        await self._startup_timer.wait(timeout)
         await super().wait_stopped(timeout)
 
     async def _join(self, *, is_start: bool = False) -> None:

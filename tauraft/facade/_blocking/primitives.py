@@ -26,13 +26,14 @@ from tauraft.engine.processes import job_process
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
-from tauraft.facade.sigterm import SigtermGuard, OnStop
+from tauraft.facade.sigterm import SigtermGuard
 from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count
 from tauraft.fsm.declarations.misuse import misplaced_arguments
 from tauraft.handle import (
+    ApplicationPhase,
     BackgroundWork,
     Signal,
     Watch,
@@ -147,7 +148,6 @@ class Primitives(With):
         self._kv: tauraft.KV | None = None
         self._background = caller.background = Background()
         self._heeds_signals = signals
-        self._tell_cron: OnStop = lambda phase: None  # replaced by the first job, so that no other program imports cron
         self._sigterm: SigtermGuard | None = None
 
     def __repr__(self) -> str:
@@ -242,7 +242,7 @@ class Primitives(With):
     def __enter__(self) -> Self:
         if job_process.obeys_guard() or not (self._heeds_signals or self._needs_sigterm):
             return self.start()
-        guard = SigtermGuard(lambda phase: self._tell_cron(phase))
+        guard = SigtermGuard(self._background.enter)
         try:
             self.start()
         except BaseException as error:
@@ -278,9 +278,8 @@ class Primitives(With):
     def _around(self: Any, application: Callable[[], Any]) -> Any:
         """Return a context manager that runs this object around ``application()``. Only Starlette's lifespan uses it."""
         from tauraft.facade.lifespan import around
-        from tauraft_primitives.cron._blocking import Cron
 
-        return around(self, self.background(Cron), application)
+        return around(self, application)
 
     # ---- building blocks for handles ----
 
@@ -402,6 +401,10 @@ class Primitives(With):
         """
         ttl_s = None if ttl is None else check_ttl(ttl)
         return self._caller.tenure(ttl=ttl_s, started=started, renewal=renewal, recall=recall)
+
+    def application_phase(self) -> ApplicationPhase:
+        """Return the application's phase, which ``tauraft.handle.ApplicationWork`` describes. This is for plugins."""
+        return self._background.application_phase
 
     def begin_work(self) -> Work:
         """Mark the start of work that ``close()`` should wait for. Call ``ended()`` on the result when it is done."""
@@ -613,9 +616,7 @@ class Primitives(With):
             repeat=repeat,
         )
         plan = plan_of(None, None, start, end)
-        cron = self.background(Cron)
-        self._tell_cron = cron.application_stops
-        return cron.job(
+        return self.background(Cron).job(
             spec, name, timezone, policy, plan, run_now=run_now, process=process, on_failure=on_failure,
             concurrency=concurrency
         )  # fmt: skip
