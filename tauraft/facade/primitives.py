@@ -561,7 +561,8 @@ class AsyncPrimitives(AsyncWith):
 
         The decorator can be used before or after the cluster object has started, and returns the function unchanged.
         The function takes one ``Tick``. A plain function runs on a worker thread. In an event loop, a coroutine
-        function runs as a task. If the same definition runs again, as in a notebook, it replaces the earlier one.
+        function runs as a task. If the same definition is compiled again, as in a notebook, it replaces the earlier one
+        in this cluster object. Any other second function for ``name`` raises ``InvalidArgument``.
 
         If the function calls ``sys.exit()``, or raises another ``BaseException`` such as a stray ``CancelledError``,
         the run fails as after any exception and the process continues. Ctrl-C and the exceptions of signal handlers

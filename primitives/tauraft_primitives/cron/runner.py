@@ -12,7 +12,6 @@ The sync version, ``_blocking_runner.py``, is generated from the async version.
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
@@ -34,6 +33,7 @@ from tauraft.handle import (
 from tauraft_primitives.cron.admission import Admission
 from tauraft_primitives.cron.attempt import AsyncTick
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
+from tauraft_primitives.cron.changed_jobs import describe_change
 from tauraft_primitives.cron.child import in_process
 from tauraft_primitives.cron.gunicorn_master import warn_in_gunicorn_master
 from tauraft_primitives.cron.messages import (
@@ -51,7 +51,8 @@ from tauraft_primitives.cron.messages import (
     Serve,
     TickRow,
 )
-from tauraft_primitives.cron.reloader import only_reloads
+from tauraft_primitives.cron.redefinitions import Definition, OpenJobs
+from tauraft_primitives.cron.reloader import only_reloads, warn_in_reloader
 from tauraft_primitives.cron.runs import AsyncRuns
 from tauraft_primitives.cron.specs import read_spec
 
@@ -74,7 +75,8 @@ class AsyncCron(AsyncApplicationWork):
         super().__init__(holder)
         self.functions: dict[str, Callable[..., Any]] = {}
         self._removed: dict[str, Callable[..., Any]] = {}  # kept for the runs that were assigned before the removal
-        self._origins: dict[str, Callable[..., Any]] = {}  # the functions as they were passed, unless deleted
+        self._origins: dict[str, Definition] = {}  # of the functions as they were passed, unless deleted
+        self._open_jobs = OpenJobs(self._origins)
         self._declares: dict[str, Declare | None] = {}
         self._limits: dict[str, Limits] = {}
         self._undeclared: dict[str, None] = {}
@@ -128,13 +130,14 @@ class AsyncCron(AsyncApplicationWork):
 
         def decorate(function: F) -> F:
             AsyncCalls.check(function, takes=["tick"])
-            self._must_have_room(name, function)
+            origin = Definition.of(function)
+            self._must_have_room(name, origin)
             tables: tuple[dict[str, Any], ...] = (
                 self._limits, self.functions, self._origins, self._declares, self._callbacks.of_function
             )  # fmt: skip
             before = [table.get(name) for table in tables]
             runnable = in_process(process, self.holder, name, function)
-            _set_all(tables, name, [limits, runnable, function, declare, on_failure])
+            _set_all(tables, name, [limits, runnable, origin, declare, on_failure])
             self._unregistered[name] = self._undeclared[name] = None
             if self._has_begun:
                 try:
@@ -166,10 +169,12 @@ class AsyncCron(AsyncApplicationWork):
         if not self.admission.is_up:
             self._deleted.add(name)
 
-    def _must_have_room(self, name: str, function: Callable[..., Any]) -> None:
-        if name in self._origins and not _is_redefinition(self._origins[name], function):
+    def _must_have_room(self, name: str, origin: Definition) -> None:
+        if name in self._origins and not origin.replaces(self._origins[name]):
             raise errors.InvalidArgument(
-                f"job {name!r} already has a function in this process; use a different name", option="name"
+                f"job {name!r} already has a function in this process; give each function its own name. If this code "
+                "runs repeatedly, as a Streamlit page does, declare the job once, and change it with schedules.update()",
+                option="name",
             )
         if name not in self.functions and len(self.functions) == MAX_JOBS:
             raise errors.TooLarge(
@@ -259,6 +264,7 @@ class AsyncCron(AsyncApplicationWork):
             self.holder.submit_soon(Register((), self.holder.whoami()))
 
     def on_stop(self) -> None:
+        self._open_jobs.close()
         self._startup_timer.stop()
         self._runs.stop()
 
@@ -309,6 +315,8 @@ class AsyncCron(AsyncApplicationWork):
             except RuntimeError:  # no thread could be started, so the next declaration must try again
                 self._serves = False
                 raise
+        if not self._runs.is_closing:
+            self._open_jobs.add(offered, getattr(self.holder, "namespace", ""), self.holder.place())
 
     async def _stored(self, declares: Sequence[Declare]) -> dict[str, JobInfo]:
         """Return, by name, at least those jobs of the cluster that ``declares`` names."""
@@ -322,11 +330,7 @@ class AsyncCron(AsyncApplicationWork):
             self._deleted.discard(declare.job)
             old, job = stored.get(declare.job), await self.holder.submit(declare)
             if old is not None and job.version != old.version:
-                logger.warning(
-                    "this process changed the declaration of job %r from %s (%s) to %s (%s), version %d. Processes "
-                    "that run different versions of the code overwrite each other's declaration when they start",
-                    job.name, old.spec, old.timezone, job.spec, job.timezone, job.version,
-                )  # fmt: skip
+                logger.warning("%s", describe_change(declare, old, job))
 
     async def _register(self, names: Sequence[str]) -> None:
         """Add the jobs in ``names`` to those that this process is registered to run."""
@@ -369,22 +373,9 @@ class AsyncCron(AsyncApplicationWork):
                     logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 await self.tasks.pause(RETRY_S)
                 continue
+            warn_in_reloader()
             if not has_started:
                 await self.tasks.pause(RETRY_S)
-
-
-def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
-    """Return whether ``new`` comes from compiling the definition of ``old`` again, as a notebook does with a cell.
-
-    The functions that a loop or a factory creates share their code object. Giving several of them one job name is a
-    mistake, and so is giving it to two different lambdas.
-    """
-    before, after = (getattr(inspect.unwrap(function), "__code__", None) for function in (old, new))
-    if before is None or after is None or before is after:
-        return False
-    if after.co_name == "<lambda>":
-        return bool(before == after)
-    return (old.__module__, before.co_qualname) == (new.__module__, after.co_qualname)
 
 
 def _set_all(tables: Sequence[dict[str, Any]], name: str, values: Sequence[object]) -> None:
