@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tauraft.errors import InvalidArgument, Mismatch, NotHolder
+from tauraft.testing import MemoryCluster
 from tauraft_plugins.semaphores.fsm import Semaphores
 from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.semaphores.messages import (
@@ -137,6 +138,27 @@ def test_a_lost_session_gives_all_its_permits_back(replica: Harness) -> None:
         "tauraft.semaphores/pools",
         "tauraft.semaphores/idle",
     ]
+
+
+@pytest.mark.parametrize(("level", "size"), [(6, 4), (7, 1)])
+def test_a_resized_pool_outlasts_the_idle_ones_from_level_7_on(
+    level: int, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft_plugins.semaphores.fsm.MAX_IDLE", 2)
+    replica = Harness(Semaphores, level=level)
+    alice = replica.open()
+    alice.run(Resize("x", 1, 4))
+    for name in "abcxabcx":
+        alice.run(ReleasePermits(name, alice.run(AcquirePermits(name, 4)).value.token))
+    assert available(replica) == size
+    assert len(replica.fsm(Semaphores).pools) == 2
+
+
+def test_a_mismatch_advises_to_put_the_size_into_the_name() -> None:
+    with MemoryCluster() as cluster:
+        cluster.semaphore("x", 1).acquire().release()
+        with pytest.raises(Mismatch, match="put the number of permits into the name"):
+            cluster.semaphore("x", 2).try_acquire()
 
 
 def test_the_number_of_idle_pools_is_bounded(replica: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,8 +8,8 @@ starve. Permits return to the pool when they are released, when their holder's s
 before it learned of the grant.
 
 A pool that nobody uses is kept, so that its size is remembered. If there are more than ``MAX_IDLE`` such pools, the
-least recently used one is deleted. Unused pools are also evicted when the quota needs their space, unless they were
-resized.
+least recently used one is deleted. Unused pools are also evicted when the quota needs their space. Neither happens to a
+pool that was resized.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from tauraft_primitives.semaphores.messages import (
 )
 
 MAX_IDLE = 10_000
+KEEPS_RESIZED = 7  # below this cluster level, ``MAX_IDLE`` also deletes resized pools
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,10 @@ class Pool:
     made_with: int
     used: int = 0
     idle_since: int = 0
+
+    @property
+    def is_resized(self) -> bool:
+        return self.permits != self.made_with
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +93,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], KeepsHistory, FSM, name=SEMAPHO
         evicted, so that later evictions need not skip the pool again.
         """
         for since, name in self.idle.range():
-            pool = self.pools[name]
-            yield ((self.idle, since), (self.pools, name)) if pool.permits == pool.made_with else ((self.idle, since),)
+            yield ((self.idle, since),) if self.pools[name].is_resized else ((self.idle, since), (self.pools, name))
 
     @applies(AcquirePermits, uses_reserve=True)
     def acquire(self, command: AcquirePermits, context: Context) -> Grant | Ticket[Grant]:
@@ -217,4 +221,5 @@ class Semaphores(GivenInTurn[Asked, PermitHold], KeepsHistory, FSM, name=SEMAPHO
         if len(self.idle) > MAX_IDLE:
             oldest, forgotten = next(iter(self.idle.items()))
             del self.idle[oldest]
-            del self.pools[forgotten]
+            if context.level < KEEPS_RESIZED or not self.pools[forgotten].is_resized:
+                del self.pools[forgotten]
