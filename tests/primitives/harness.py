@@ -18,7 +18,7 @@ from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Query
 from tauraft.fsm.codecs.payloads import decode_answer
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Activate, Close, Open, SetWall, Tick, Withdraw
+from tauraft.protocol.system import Activate, Close, KeepAlive, Open, SetWall, Tick, Withdraw
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
 from tauraft.server.state_machine.batch import Item, encode_batch
@@ -100,6 +100,7 @@ class Harness:
         self.machine = Machine(self.registry)
         self.now_ns = SECOND_NS
         self.wall_ns = WALL_START_NS
+        self.term = 1
         self._waiting: dict[tuple[int, int], Reply[Any]] = {}
         self._opened = 0
         if level > levels.OLDEST:
@@ -117,6 +118,10 @@ class Harness:
         session = self.machine.sessions.opened_by(nonce)
         assert session is not None
         return SessionOf(self, session.id)
+
+    def renew(self, *sessions: SessionOf) -> None:
+        """Apply one command with a keepalive of each of ``sessions``."""
+        self.system(KeepAlive(tuple((session.id, 1) for session in sessions)))
 
     def query(self, query: Query[R]) -> R:
         found: R = self.machine.answer(query)
@@ -173,7 +178,7 @@ class Harness:
         """Apply ``items`` as one log entry, and store each outcome in its reply."""
         machine = self.machine
         data = encode_batch(self.now_ns, self.wall_ns, "leader", items)
-        outcomes, _ = machine.apply(Entry(machine.applied_index + 1, 1, EntryKind.BATCH, data))
+        outcomes, _ = machine.apply(Entry(machine.applied_index + 1, self.term, EntryKind.BATCH, data))
         for outcome in outcomes:
             reply = self._waiting.get((outcome.session, outcome.sequence))
             if reply is not None:

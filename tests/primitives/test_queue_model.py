@@ -70,6 +70,7 @@ class ModelWaiter:
     visibility: float
     got: list[ModelItem] = field(default_factory=list)
     is_compared: bool = False
+    is_in_doubt: bool = False
 
 
 class QueueAgainstModel(RuleBasedStateMachine):
@@ -128,7 +129,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
 
     def settle(self) -> None:
         """Serve the waiting claimers in order of arrival, as long as matching items are available."""
-        self.waiters = [waiter for waiter in self.waiters if not self.take(waiter)]
+        self.waiters = [waiter for waiter in self.waiters if waiter.is_in_doubt or not self.take(waiter)]
         self.learn()
 
     def learn(self) -> None:
@@ -158,6 +159,20 @@ class QueueAgainstModel(RuleBasedStateMachine):
             item.state, item.due = "delayed", self.now + delay
         else:
             item.state = "ready"
+
+    def lose(self, item: ModelItem) -> None:
+        self.give_back(item)
+        self.doubt_all()
+
+    def doubt_all(self) -> None:
+        for waiter in self.waiters:
+            waiter.is_in_doubt = True
+
+    def awaited(self) -> list[ModelWaiter]:
+        """Return the waiters that the machine has passed over. An invariant checks that it has chosen them rightly."""
+        tickets = [self.fsm.waiters[queue, revision].ticket for _, queue, revision in self.fsm.doubted]
+        calls = {(ticket.session, ticket.sequence) for ticket in tickets}
+        return [waiter for waiter in self.waiters if (waiter.session.id, waiter.reply.sequence) in calls]
 
     def held(self, token: int) -> ModelItem | None:
         return next((item for item in self.items if item.state == "claimed" and item.token == token), None)
@@ -278,7 +293,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
             ending = [item for item in self.items if self.now in (item.due, item.expires)]
             for item in sorted(ending, key=lambda item: item.claimed_by.got.index(item) if item.token else 0):
                 if item.due == self.now and item.state == "claimed":
-                    self.give_back(item)
+                    self.lose(item)
                 elif item.due == self.now:
                     item.state, item.due = "ready", None
                 elif item.state in ("ready", "delayed"):
@@ -293,9 +308,24 @@ class QueueAgainstModel(RuleBasedStateMachine):
         self.waiters = [waiter for waiter in self.waiters if waiter.session is not gone]
         for item in self.items:
             if item.state == "claimed" and item.claimed_by.session is gone:
-                self.give_back(item)
+                self.lose(item)
         self.answered = [claimer for claimer in self.answered if claimer.session is not gone]
         self.settle()
+
+    @precondition(lambda self: self.waiters)
+    @rule(who=st.sets(st.integers(0, 2), min_size=1))
+    def sessions_are_renewed(self, who: set[int]) -> None:
+        renewed = [self.sessions[one] for one in sorted(who)]
+        for waiter in self.awaited():
+            waiter.is_in_doubt = waiter.session not in renewed
+        self.replica.renew(*renewed)
+        self.settle()
+
+    @precondition(lambda self: self.waiters)
+    @rule()
+    def leader_changes(self) -> None:
+        self.replica.term += 1
+        self.doubt_all()
 
     @precondition(lambda self: self.waiters or self.answered)
     @rule(data=st.data())
@@ -381,7 +411,12 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def everyone_who_waits_still_waits(self) -> None:
         assert not any(waiter.reply.is_done for waiter in self.waiters)
         assert len(self.fsm.waiters) == len(self.waiters)
-        assert len(self.fsm.wanted) == sum(len(waiter.groups or ("",)) for waiter in self.waiters)
+        awaited = self.awaited()
+        others = [waiter for waiter in self.waiters if waiter not in awaited]
+        assert len(self.fsm.wanted) == sum(len(waiter.groups or ("",)) for waiter in others)
+        assert all(waiter.is_in_doubt for waiter in awaited)
+        assert not any(self.next_for(waiter.groups) for waiter in others)
+        assert self.waiters or not self.fsm.losses
 
     @invariant()
     def the_books_agree(self) -> None:

@@ -185,6 +185,7 @@ def test_every_claim_has_a_token_of_its_own_and_it_fences(replica: Harness) -> N
     waiting = [wait_for_claim(bob), wait_for_claim(bob), wait_for_claim(bob)]
     tokens.append(waiting[0].value[0].token)
     alice.end()  # alice's three items are released in one revision, and two go to the waiting claimers
+    replica.renew(bob)
     tokens += [reply.value[0].token for reply in waiting[1:]]
     assert tokens == sorted(set(tokens))
     held = replica.fsm(Queues).is_held
@@ -203,6 +204,8 @@ def test_the_claims_of_a_lost_session_return_at_once(replica: Harness) -> None:
     second = wait_for_claim(bob)
     assert not second.is_done
     alice.end()
+    assert replica.query(Peek("q")).body == b"a"
+    replica.renew(bob)
     assert (second.value[0].body, second.value[0].attempts) == (b"a", 2)
 
 
@@ -263,6 +266,7 @@ def test_items_that_return_together_are_redelivered_by_priority(replica: Harness
     alice.run(TakeItems("q", count=2))
     first, second = wait_for_claim(bob), wait_for_claim(carol)
     alice.end()
+    replica.renew(carol, bob)
     assert [first.value[0].body, second.value[0].body] == [b"high", b"low"]
 
 

@@ -35,7 +35,8 @@ pytestmark = pytest.mark.untimed
 
 
 def test_session_end_releases_locks_claims_terms_barriers_and_partitions_in_order() -> None:
-    replica = Harness(KeyValue, Partitions, CyclicBarriers, Elections, Queues, Locks)
+    # From level 7 on, a lost item is delivered by a later command (SAFETY 108), so its token would not show the order.
+    replica = Harness(KeyValue, Partitions, CyclicBarriers, Elections, Queues, Locks, level=6)
     alice, bob, carol = (replica.open() for _ in range(3))
     for session in (alice, bob, carol):
         session.run(Arrive("c", 3, "shrink"))

@@ -13,7 +13,8 @@ A producer can put items in a *group*, whose items are delivered one at a time a
     waiters, wanted      the blocked claim requests, by queue and by the group that they want ("" for any)
 
 A blocked request is served as soon as ``ready`` has an item for it, because a command that makes an item claimable also
-offers it to the first matching request.
+offers it to the first matching request. The exception is a request whose worker may be dead (SAFETY 108). It moves from
+``wanted`` to ``doubted`` until its session is heard from.
 
 Each claim needs a unique token, and one command may claim many items. Tokens therefore come from
 ``context.new_revision()``.
@@ -29,7 +30,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice, takewhile
@@ -110,6 +111,10 @@ DELETES_HISTORY: Final = (
 )
 DEAD_LETTERS_AT_ONCE: Final = 6  # below this cluster level, only a claim dead-letters an exhausted item
 BETWEEN_SWEEPS_NS: Final = 20_000_000
+DOUBTS_WAITERS: Final = 7  # from this cluster level on, a request gets no item while its worker may be dead
+MAX_PASSED_OVER: Final = 25  # how many requests in doubt one item passes at a time; a timer then offers it again
+SESSION_LOST: Final = "session lost"
+TIMED_OUT: Final = "visibility ran out"
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
@@ -122,6 +127,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         "WHERE state IN ('ready', 'delayed', 'claimed', 'dead')"
     }
     called_at_level: ClassVar[Mapping[str, int]] = {"_sweep_all_queues": DEAD_LETTERS_AT_ONCE}
+    added_at_level: ClassVar[Mapping[str, int]] = {"losses": DOUBTS_WAITERS, "doubted": DOUBTS_WAITERS}
+    _awaits_sessions: ClassVar[tuple[str, str]] = "doubted", "_hear_from"
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
     queues: Table[str, QueueRow]
@@ -134,6 +141,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     by_session: Table[tuple[int, int, int], Key]  # (session, sequence, token)
     waiters: Table[tuple[str, int], Waiter]  # (queue, revision of the claim)
     wanted: Table[tuple[str, str, int], None]  # (queue, group, revision of the claim)
+    losses: Table[str, int]  # queue -> the revision of its last lost claim, while the queue has blocked requests
+    doubted: Table[tuple[int, str, int], None]  # (session, queue, revision of the claim)
 
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current claim."""
@@ -245,9 +254,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             # Return the result even if it is empty. ``_take`` may have dead-lettered items that had no attempts left,
             # and an exception would roll that back.
             return taken
-        self.waiters[queue, ticket.revision] = waiter
-        for group in groups or ("",):
-            self.wanted[queue, group, ticket.revision] = None
+        self._line_up(queue, waiter, context)
         return ticket
 
     @withdraws(TakeItems)
@@ -333,7 +340,9 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @session_ended
     def return_claims(self, session: int, context: Context) -> bool:
         claims, has_more = portion(self.by_session.under(session), context)
-        self._return_all(claims, context, note="session lost")
+        for queue in dict.fromkeys(queue for _, (queue, _) in claims):
+            self._note_loss(queue, context)
+        self._return_all(claims, context, note=SESSION_LOST)
         return has_more
 
     # ---- timers ----
@@ -346,7 +355,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if row.state == "delayed":
             freed = self._make_ready(key, row)
         elif row.state == "claimed":
-            freed = self._return(key, row, context, note="visibility ran out")
+            self._note_loss(command.queue, context)
+            freed = self._return(key, row, context, note=TIMED_OUT)
+        elif row.state == "ready" and context.level >= DOUBTS_WAITERS:
+            freed = [_place(command.queue, row)]  # ``_first_trusted`` has set the timer
         else:
             return
         self._offer(command.queue, freed, context)
@@ -674,7 +686,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             id_ = self.ready.get(place)
             if id_ is None:
                 continue  # the item was claimed or removed in the meantime
-            waiter = self._first_waiter(queue, self.items[queue, id_].group)
+            waiter = self._first_trusted((queue, id_), context)
             if waiter is None:
                 continue
             for freed in self._serve(queue, waiter, context):
@@ -692,7 +704,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         low = queue, 0
         while self._best(queue, None) is not None and (first := next(self.waiters.range(low, (queue, END)), None)):
             (_, revision), waiter = first
-            freed += self._serve(queue, waiter, context)
+            if self._is_trusted(queue, waiter, context):
+                freed += self._serve(queue, waiter, context)
+            else:
+                self._doubt(queue, waiter)
             low = queue, revision + 1
         self._offer(queue, freed, context)
 
@@ -711,11 +726,69 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
                 revisions.append(first[0][2])
         return self.waiters[queue, min(revisions)] if revisions else None
 
-    def _dismiss(self, queue: str, waiter: Waiter) -> None:
-        revision = waiter.ticket.revision
-        del self.waiters[queue, revision]
+    def _line_up(self, queue: str, waiter: Waiter, context: Context) -> None:
+        """Store a blocked request whose worker has just been heard from."""
+        if context.level >= DOUBTS_WAITERS:
+            waiter = Waiter(
+                waiter.ticket, waiter.count, waiter.visibility_ns, waiter.groups, context.term, context.revision
+            )
+        self.waiters[queue, waiter.ticket.revision] = waiter
         for group in waiter.groups or ("",):
-            del self.wanted[queue, group, revision]
+            self.wanted[queue, group, waiter.ticket.revision] = None
+
+    def _dismiss(self, queue: str, waiter: Waiter) -> None:
+        del self.waiters[queue, waiter.ticket.revision]
+        self._unindex(queue, waiter)
+        if queue in self.losses and next(self.waiters.under(queue), None) is None:
+            del self.losses[queue]
+
+    def _unindex(self, queue: str, waiter: Waiter) -> None:
+        """Remove a blocked request from ``doubted`` or from ``wanted``, whichever has it."""
+        ticket = waiter.ticket
+        if (ticket.session, queue, ticket.revision) in self.doubted:
+            del self.doubted[ticket.session, queue, ticket.revision]
+            return
+        for group in waiter.groups or ("",):
+            del self.wanted[queue, group, ticket.revision]
+
+    # ---- requests whose workers may be dead (SAFETY 108) ----
+
+    def _note_loss(self, queue: str, context: Context) -> None:
+        if context.level >= DOUBTS_WAITERS and next(self.waiters.under(queue), None) is not None:
+            self.losses[queue] = context.revision
+
+    def _is_trusted(self, queue: str, waiter: Waiter, context: Context) -> bool:
+        """Return whether a request's worker has been heard from in this term, and since the queue's last lost claim."""
+        if context.level < DOUBTS_WAITERS:
+            return True
+        return waiter.heard_term == context.term and waiter.heard_revision > self.losses.get(queue, 0)
+
+    def _first_trusted(self, key: Key, context: Context) -> Waiter | None:
+        """Return the request that gets a ready item, if there is one, and doubt the requests ahead of it."""
+        queue, row = key[0], self.items[key]
+        for _ in range(MAX_PASSED_OVER):
+            waiter = self._first_waiter(queue, row.group)
+            if waiter is None or self._is_trusted(queue, waiter, context):
+                return waiter
+            self._doubt(queue, waiter)
+        context.schedule(f"at/{row.order}", context.now_ns + BETWEEN_SWEEPS_NS, Due(*key, row.order))
+        return None
+
+    def _doubt(self, queue: str, waiter: Waiter) -> None:
+        self._unindex(queue, waiter)
+        self.doubted[waiter.ticket.session, queue, waiter.ticket.revision] = None
+
+    def _hear_from(self, sessions: Sequence[int], context: Context) -> None:
+        """Give the doubted requests of ``sessions`` their places back, and serve them in order of arrival."""
+        keys = []
+        for session in sessions:
+            for (_, queue, revision), _ in list(self.doubted.under(session)):
+                del self.doubted[session, queue, revision]
+                self._line_up(queue, self.waiters[queue, revision], context)
+                keys.append((queue, revision))
+        for queue, revision in sorted(keys):
+            if (waiter := self.waiters.get((queue, revision))) is not None:
+                self._offer(queue, self._serve(queue, waiter, context), context)
 
     # ---- state transitions, each of which returns the positions of the items that it made claimable ----
 
@@ -831,6 +904,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         # A dead-lettered item never expires, so that an operator can inspect it.
         self._change(key, row, "dead", due_ns=None, expires_ns=None, reason=reason, **changes)
         self.dead[key[0], row.order] = key[1]
+        # The message has nothing that varies between items, so that the leader writes it once for all of them.
+        context.log(
+            logging.WARNING,
+            f"an item of queue {key[0]!r} was dead-lettered, because {_why_dead(row)}; `tauraft queue dead` lists such "
+            "items with their errors",
+        )
         return opened
 
     def _finish(self, key: Key, row: ItemRow, state: ItemState, context: Context) -> list[Place]:
@@ -943,6 +1022,18 @@ def _info(id_: str, row: ItemRow, content: Content | None, now_ns: int) -> ItemI
         due_in=seconds_until(row.due_ns),
         expires_in=seconds_until(row.expires_ns),
     )
+
+
+def _why_dead(row: ItemRow) -> str:
+    """Return why an item is being dead-lettered. Only ``Bury`` passes a row that still has its claim."""
+    if row.token is not None:
+        return "its worker buried it"
+    last = row.history[-1] if row.history else ""
+    if last == SESSION_LOST:
+        return "its worker's session ended during the last of its max_attempts"
+    if last == TIMED_OUT:
+        return "the visibility timeout expired during the last of its max_attempts"
+    return "it has used up its max_attempts"
 
 
 def _warn_if_expires_first(queue: str, row: ItemRow, context: Context) -> None:

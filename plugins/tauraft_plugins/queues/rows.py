@@ -22,9 +22,14 @@ class Content:
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """A claim request that is waiting for an item. If ``groups`` is None, it accepts any item."""
+    """A claim request that is waiting for an item. If ``groups`` is None, it accepts any item.
+
+    From cluster level 7 on, ``heard_term`` and ``heard_revision`` say when its worker was last known to be alive.
+    """
 
     ticket: Ticket[tuple[Claimed, ...]]
     count: int
     visibility_ns: int
     groups: tuple[str, ...] | None
+    heard_term: int = 0
+    heard_revision: int = 0

@@ -134,6 +134,16 @@ class FsmOptions:
             ) from None
         return tuple(map(str, items))
 
+    @property
+    def awaits_sessions(self) -> tuple[str, str] | None:
+        """The constant ``_awaits_sessions``: the names of a table whose keys begin with a session's id, and of a method.
+
+        After a keepalive of such sessions, the method gets their ids and a ``Context``, and must delete their rows
+        (SAFETY 108).
+        """
+        names = getattr(self._fsm, "_awaits_sessions", None)
+        return names if isinstance(names, tuple) else None
+
     # ---- for bundled plugins only ----
 
     @property

@@ -105,6 +105,9 @@ class ServedReplica(Protocol):
         session yet.
         """
 
+    def awaits_sessions(self) -> bool:
+        """Return whether a plugin awaits the keepalive of any session (SAFETY 108)."""
+
     def presences(self) -> Mapping[int, str]:
         """Return the presence name of each session whose process uses this replica's data directory, by session id.
 

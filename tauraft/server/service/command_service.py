@@ -567,6 +567,8 @@ class CommandService:
         end.sessions.add(message.session)
         self._by_session[message.session] = end
         self._keepalives.session_attached()
+        if self._replica.awaits_sessions():  # the client may have missed the roll call while it changed replicas
+            self._keepalives.call_roll()
         end.deliver(Attached(message.session, self._replica.applied_index))
 
     def _is_attached(self, end: ClientConnection, session: int) -> bool:
@@ -685,6 +687,8 @@ class CommandService:
                 self._tell_members()
             elif event.kind == "replaced":
                 self._look_again()
+            elif event.kind == "roll-call":
+                self._keepalives.call_roll()
             else:
                 self._session_event(index, event)
         self._watches.applied()

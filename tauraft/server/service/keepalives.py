@@ -19,6 +19,9 @@ NEVER: Final = 1 << 62
 GATHER_NS: Final = SECOND_NS // 20  # keepalives within this time share one command
 DEFAULT_TTL_NS: Final = 10 * SECOND_NS
 MIN_TTL_NS: Final = 3 * SECOND_NS // 10  # a shorter TTL does not make renewals more frequent
+# A roll call comes at least this long after the previous round for each session, so that frequent losses cost a replica
+# no more than 500 keepalives a second.
+ROLL_CALL_NS: Final = SECOND_NS // 500
 
 
 class KeepAlives:
@@ -44,6 +47,7 @@ class KeepAlives:
         self._propose, self._reschedule, self._on_unanswered = propose, reschedule, on_unanswered
         self._serials: dict[int, int] = {}  # the newest keepalive of each session in the next batch
         self._shortest_ttl_ns = DEFAULT_TTL_NS
+        self._asked_ns = -NEVER
 
     def session_opens(self, ttl_ns: int) -> None:
         self._shortest_ttl_ns = min(self._shortest_ttl_ns, max(ttl_ns, MIN_TTL_NS))
@@ -51,6 +55,13 @@ class KeepAlives:
     def session_attached(self) -> None:
         if self.ask_at_ns == NEVER:
             self.ask_at_ns = self._clock() + self._shortest_ttl_ns // 3
+            self._reschedule()
+
+    def call_roll(self) -> None:
+        """Bring the next round forward, because a plugin awaits some keepalives (SAFETY 108)."""
+        earliest_ns = max(self._clock(), self._asked_ns + len(self._attached) * ROLL_CALL_NS)
+        if self._attached and earliest_ns < self.ask_at_ns:
+            self.ask_at_ns = earliest_ns
             self._reschedule()
 
     def add(self, message: KeepAlive) -> None:
@@ -75,6 +86,7 @@ class KeepAlives:
 
     def ask_clients(self, now_ns: int) -> None:
         """Ask all clients for a keepalive now, so that their keepalives can be batched into one log command."""
+        self._asked_ns = now_ns
         self.ask_at_ns = now_ns + self._shortest_ttl_ns // 3 if self._attached else NEVER
         for end in dict.fromkeys(self._attached.values()):
             end.deliver(RenewNow())

@@ -1,4 +1,4 @@
-"""Notifies plugins that a command was withdrawn, that a session has ended, or that the cluster level has risen.
+"""Notifies plugins that a command was withdrawn, a session has ended or was heard from, or the level has risen.
 
 A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers. It is queued while the plugin is paused
 (``postponed``) or suspended (``System.missed_calls``).
@@ -6,7 +6,7 @@ A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -70,6 +70,13 @@ class Notifications:
             fsm = runner.fsms[message.fsm]
             caller = None if has_ended else session_id
             self._guarded(message.fsm, caller, sequence, lambda: handler(fsm, message, ticket, runner.context))
+
+    def tell_heard(self, fsm: FSM, sessions: Sequence[int]) -> None:
+        """Tell a plugin that ``sessions``, which it awaits, have been heard from (``roll_calls``)."""
+        option = FsmOptions(type(fsm)).awaits_sessions
+        assert option is not None
+        self._runner.revision += 1
+        self._guarded(fsm.fsm_name, None, 0, partial(getattr(fsm, option[1]), sessions, self._runner.context))
 
     def tell_level(self, before: int) -> None:
         """Call the methods that bundled plugins have declared for the levels above ``before``, up to the current one."""

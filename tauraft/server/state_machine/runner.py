@@ -90,6 +90,7 @@ class Runner:
         self.user_commands = 0
         self.is_discarded = False  # the rows were dropped to free memory for loading a snapshot
         self.fsms: dict[str, FSM] = {}
+        self.woken = 0  # how often ``wake`` has replaced an item of ``fsms``
         self._awake: set[str] = set()  # the plugins that were awake when a snapshot replaced them
         self.context = CommandContext(self)
         self.effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
@@ -130,6 +131,7 @@ class Runner:
             try:
                 fsm = self.fsms[name] = self.monitor.untimed(self.registry.make, name, fsm.version)
                 self.add_tables(fsm)
+                self.woken += 1
             except BaseException as error:  # even a full stack would fail only the members on which it is dormant
                 self.registry.load_failure = error
                 raise

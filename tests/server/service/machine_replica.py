@@ -106,6 +106,9 @@ class MachineReplica:
         found = self.machine.sessions.get(session)
         return found is not None and (found.peer_id, found.secret_hash) == (peer_id, sha256(secret).digest())
 
+    def awaits_sessions(self) -> bool:
+        return self.machine.awaits_sessions()
+
     def presences(self) -> dict[int, str]:
         return {}
 

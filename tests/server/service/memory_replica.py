@@ -242,6 +242,9 @@ class MemoryReplica:
         books = self.sessions.get(session)
         return books is not None and (books.peer_id, books.secret_hash) == (peer_id, sha256(secret).digest())
 
+    def awaits_sessions(self) -> bool:
+        return False
+
     def presences(self) -> dict[int, str]:
         return {session: books.presence for session, books in self.sessions.items() if books.presence}
 

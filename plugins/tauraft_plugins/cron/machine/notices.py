@@ -3,11 +3,14 @@
 A *notice* is an outcome on its way to a callback. It is replicated, so it outlives the process that ran the job, and is
 deleted only when a process reports that it has called the callback (SAFETY 60). A process handles one notice per function
 at a time, so a callback that hangs delays only its own function's notices.
+
+When a process is lost with a notice, the others may be dead too. They get no notice until they are heard from (SAFETY 108).
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -15,7 +18,7 @@ from tauraft.errors import InvalidCommand
 from tauraft.fsm import Context, Ticket, answers, applies, withdraws
 from tauraft_plugins.cron.machine.crews import Crews
 from tauraft_plugins.cron.machine.shared_names import first_parts_of, shared_names
-from tauraft_plugins.cron.machine.tables import MAX_LOSSES, Notice, has_rows, session_of
+from tauraft_plugins.cron.machine.tables import DOUBTS_LISTENERS, MAX_LOSSES, Notice, has_rows, session_of
 from tauraft_primitives.cron.messages import (
     MAX_JOBS,
     AwaitFailure,
@@ -53,6 +56,7 @@ class Notices(Crews):
     def withdraw_await_failure(self, command: AwaitFailure, ticket: Ticket[Failure], context: Context) -> None:
         if self.failure_listeners.get(ticket.session) == ticket:
             del self.failure_listeners[ticket.session]
+            self.doubted_listeners.pop((ticket.session, ticket.revision), None)
         elif context.session is not None:  # the caller never saw its answer
             for number, notice in self._notices_assigned_to(ticket.session):
                 if notice.sequence == ticket.sequence:
@@ -75,6 +79,12 @@ class Notices(Crews):
         self.unreported[notice.function, number] = None
         if len(self.notices) > MAX_NOTICES:
             oldest = next((old for old, one in self.notices.range() if not one.session), number)
+            context.log(
+                logging.WARNING,
+                f"an outcome was dropped without a call of the on_failure callback of "
+                f"{self.notices[oldest].function!r}, because more than {MAX_NOTICES:,} wait for callbacks; a callback is "
+                "too slow, or no process with that callback is running",
+            )
             self._drop_notice(oldest)
         self._dispatch_notices(notice.function, context)
 
@@ -87,8 +97,11 @@ class Notices(Crews):
 
     def _unsubscribe(self, session: int, context: Context) -> None:
         """Forget a session's callbacks, and offer the notices that it was reporting to other processes."""
-        self.failure_listeners.pop(session, None)
+        if (ticket := self.failure_listeners.pop(session, None)) is not None:
+            self.doubted_listeners.pop((session, ticket.revision), None)
         for number, notice in self._notices_assigned_to(session):
+            if context.level >= DOUBTS_LISTENERS:
+                self._doubt_listeners(notice.function)
             if notice.losses + 1 < MAX_LOSSES:
                 self._requeue_notice(number, replace(notice, losses=notice.losses + 1), context)
                 continue
@@ -101,6 +114,17 @@ class Notices(Crews):
         for (_, function), _ in list(self.subscriptions.under(session)):
             del self.subscriptions[session, function]
             del self.subscribers[function, session]
+
+    def _doubt_listeners(self, function: str) -> None:
+        for (_, session), _ in self.subscribers.under(function):
+            if (ticket := self.failure_listeners.get(session)) is not None:
+                self.doubted_listeners[session, ticket.revision] = None
+
+    def _hear_from(self, sessions: Sequence[int], context: Context) -> None:
+        for session in sessions:
+            for key, _ in list(self.doubted_listeners.under(session)):
+                del self.doubted_listeners[key]
+            self._deliver_notice(session, context)
 
     def _unwatch(self, function: str) -> None:
         """Stop keeping notices for ``function``, unless a process has a callback for it."""
@@ -135,8 +159,8 @@ class Notices(Crews):
         return 0
 
     def _deliver_notice(self, session: int, context: Context) -> None:
-        """Give ``session`` the oldest notice that it can take, if it is waiting for one."""
-        if not self.unreported or session not in self.failure_listeners:
+        """Give ``session`` the oldest notice that it can take, if it is waiting for one and is not in doubt."""
+        if not self.unreported or session not in self.failure_listeners or has_rows(self.doubted_listeners, session):
             return
 
         def subscribed(low: str) -> str | None:

@@ -1,6 +1,6 @@
 """Writes the messages that handlers pass to ``context.log``, and throttles those of the queues and of cron.
 
-The queues warn about single puts, which a producer may repeat thousands of times a second. Their state machine cannot
+The queues warn about single puts and dead letters, of which there may be thousands a second. Their state machine cannot
 remember what it has logged without changing the replicated state, so the leader remembers it here.
 """
 

@@ -17,12 +17,13 @@ from tauraft.fsm.codecs.codec import INT_MAX, names_of
 from tauraft.fsm.tables import Change
 from tauraft.limits import MAX_SESSIONS, REST_NS
 from tauraft.protocol.operators import RevokeSession, SessionInfo
-from tauraft.protocol.system import EndRest, ExpireSession, Open, Rest
+from tauraft.protocol.system import EndRest, ExpireSession, KeepAlive, Open, Rest
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.change_log import RevisionChanges
 from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.sessions.answers import Answers
+from tauraft.server.state_machine.sessions.roll_calls import RollCalls
 from tauraft.server.state_machine.sessions.store import Session, SessionEvent
 from tauraft.server.state_machine.sessions.withdrawals import Withdrawals
 from tauraft.server.state_machine.tables import MissedCall
@@ -51,6 +52,7 @@ class SessionRunner:
         self._sessions = runner.sessions
         self._timers = runner.timers
         self.events: list[SessionEvent] = []
+        self.roll_calls = RollCalls(runner, notifications)
 
     def open(self, command: Open) -> None:
         session = self._sessions.opened_by(command.nonce)
@@ -70,6 +72,18 @@ class SessionRunner:
             self._sessions.add(session)
             self._watch_expiry(session)
         self.events.append(SessionEvent("opened", session.id, command.nonce))
+
+    def keep_all_alive(self, command: KeepAlive) -> None:
+        first = len(self.events)
+        for session_id, serial in command.sessions:
+            self.keep_alive(session_id, serial)
+        if self._runner.level >= levels.CALLS_ROLL:
+            self.roll_calls.hear([event.session for event in self.events[first:] if event.kind == "renewed"])
+
+    def end_entry(self) -> None:
+        """Add the event that asks for a roll call, if the entry needs one."""
+        if self.roll_calls.is_due():
+            self.events.append(SessionEvent("roll-call", 0))
 
     def keep_alive(self, session_id: int, serial: int, rests_at: str | None = None) -> None:
         """Renew a session.

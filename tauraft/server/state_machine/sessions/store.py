@@ -78,9 +78,9 @@ class SessionEvent:
     - ``rest-ended``: the session must send its next keepalive through the log. While it was idle, a member answered its
       keepalives without writing to the log (see ``Rest``).
 
-    Two more values of ``kind`` are not about a session. ``announced`` means that a replica announced its addresses.
+    Three more values of ``kind`` are not about one session. ``announced`` means that a replica announced its addresses.
     ``replaced`` means that a snapshot replaced this replica's state, so the events of the skipped entries were never
-    reported.
+    reported. ``roll-call`` means that a plugin has begun to await some keepalives (SAFETY 108).
     """
 
     kind: str

@@ -232,6 +232,7 @@ def test_an_outcome_waits_until_a_process_has_reported_it():
     done(second.session.run(Reported(taken.id)))
     assert not second.heard.is_done
     first.session.end()
+    replica.renew(second.session)
     assert second.report_all() == [taken.row]
     second.session.end()
     assert Listener(replica, "job").report_all() == []
@@ -265,6 +266,42 @@ def test_a_callback_that_kills_its_process_is_given_up():
     assert "is not called again" in replica.lines[-1]
 
 
+def test_dead_listeners_do_not_use_up_an_outcome():
+    """Covers: SAFETY 108."""
+    replica, fail_once = failing("job")
+    *dead, living = (Listener(replica, "job") for _ in range(2 * MAX_LOSSES))
+    fail_once()
+    for listener in dead:
+        listener.session.end()
+    assert not living.heard.is_done
+    replica.restore()
+    replica.renew(living.session)
+    assert living.report_all() == rows(replica)
+    assert not replica.fsm(Cron).doubted_listeners
+
+
+def test_dead_runners_do_not_use_up_a_run():
+    replica = Logging()
+    declare(replica, delivery="at_most_once")
+    *dead, living = (Runner(replica, "job") for _ in range(2 * MAX_LOSSES))
+    replica.advance(10)
+    for runner in dead:
+        runner.session.end()
+    living.run()
+    assert [(row.state, row.attempts) for row in rows(replica)] == [("OK", 1)]
+
+
+def test_a_callback_that_kills_its_process_spares_most_listeners():
+    replica, fail_once = failing("job")
+    listeners = [Listener(replica, "job") for _ in range(2 * MAX_LOSSES)]
+    fail_once()
+    while called := [one for one in listeners if one.heard.is_done]:
+        called[0].session.end()
+        listeners.remove(called[0])
+        replica.renew(*(one.session for one in listeners))
+    assert len(listeners) == MAX_LOSSES and not replica.fsm(Cron).notices
+
+
 def test_only_the_newest_outcomes_wait_for_a_callback(monkeypatch):
     monkeypatch.setattr(notices, "MAX_NOTICES", 2)
     replica, fail_once = failing("job")
@@ -272,6 +309,7 @@ def test_only_the_newest_outcomes_wait_for_a_callback(monkeypatch):
     for _ in range(3):
         fail_once()
     assert Listener(replica, "job").report_all() == rows(replica)[1:]
+    assert sum("dropped without a call of the on_failure callback of 'job'" in line for line in replica.lines) == 1
 
 
 def test_no_outcome_is_kept_after_the_callback_has_left_the_code():

@@ -61,6 +61,7 @@ class World(Meter):
             for add in (self._add_data, self._add_holds, self._add_meetings, self._add_queues, self._add_jobs):
                 add(name, holder, waiter)
             self._add_callers(name, holder)
+            self._add_doubted(f"{name}/doubted", holder)
         self.busy.learn()
         self.advance(10)  # the short locks are lost, and the jobs without a process are reported
 
@@ -163,6 +164,19 @@ class World(Meter):
         self.run(waiter, cron.Subscribe((f"{name}/idle",)))
         for command in (cron.AwaitStop(token), cron.AwaitCancel(), cron.AwaitFailure()):
             self.wait(waiter, command)
+
+    def _add_doubted(self, name: str, holder: SessionOf) -> None:
+        """Add a session that waits for an item and for an outcome, and has been silent since both were lost."""
+        lost, silent = self.open(), self.open()
+        self.run(holder, queues.Enqueue(name, b""))
+        for session in (lost, silent):
+            self.send(session, queues.TakeItems(name, LONG_S, wait=True))
+            self.run(session, cron.Subscribe((name,)))
+            self.send(session, cron.AwaitFailure())
+        self.run(lost, cron.Register((name,)))
+        self.run(lost, cron.Put(name, YEARLY, run_now=True))
+        self.run(lost, cron.Finish(self.run(lost, cron.Serve()).token, "failed"))
+        self.end(lost)
 
     def _add_callers(self, name: str, gateway: SessionOf) -> None:
         secret, ttl_ns = name.encode().ljust(32), int(LONG_S * SECOND_NS)

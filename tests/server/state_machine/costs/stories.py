@@ -304,6 +304,16 @@ def queueing(world: World) -> None:
     world.pass_time(1)
 
 
+def lost_claims(world: World) -> None:
+    lost, heir = world.open(), world.open()
+    world.run(lost, queues.Enqueue("lost", b""))
+    world.run(lost, queues.TakeItems("lost"))
+    reply = world.wait(heir, queues.TakeItems("lost", wait=True))
+    world.end(lost)
+    world.own(system.KeepAlive(((heir.id, 1),)))
+    world.run(heir, queues.Ack(reply.value[0].token))
+
+
 def cron_runs(world: World) -> None:
     me = world.open()
     world.run(me, cron.Declare("job", read_spec("@every 1h"), cron.Policy("any", retries=1, timeout=1, grace=9)))
@@ -472,7 +482,7 @@ def quota(world: World) -> None:
 
 STORIES: Final[tuple[Callable[[World], None], ...]] = (
     keys, leases, numbers, locking, permits, reading_and_writing, electing, running_once, grouping, partitioning,
-    gates_and_latches, cyclic_barriers, double_barriers, queueing, cron_runs, cron_failures,
+    gates_and_latches, cyclic_barriers, double_barriers, queueing, lost_claims, cron_runs, cron_failures,
     late_cron_results, cron_runs_in_every_process,
     signing_in, sessions, gateways, upkeep, quota,
 )  # fmt: skip

@@ -135,8 +135,11 @@ def _check_notices(cron: Any) -> None:
     _same("unreported", cron.unreported, ((one.function, number) for number, one in rows if not one.session))
     taken = (((one.session, one.function), number) for number, one in rows if one.session)
     _same("subscriptions", (item for item in cron.subscriptions.items() if item[1]), taken)
+    waits = [(session, ticket.revision) for session, ticket in cron.failure_listeners.items()]
+    _within("doubted_listeners", cron.doubted_listeners, waits)
+    trusted = [session for session, revision in waits if (session, revision) not in cron.doubted_listeners]
     for function, _ in cron.unreported:
-        free = [session for session in cron.failure_listeners if cron.subscriptions.get((session, function)) == 0]
+        free = [session for session in trusted if cron.subscriptions.get((session, function)) == 0]
         require(not free, "a notice waits although a callback is free", function, free)
 
 

@@ -144,6 +144,7 @@ _PLANS: Final = (
             queues.exhaust_items,
         ),
     ),
+    ForcedPlan("lost-workers", _PLAIN, (queues.lose_all_workers, queues.lose_all_callbacks)),
     ForcedPlan(
         "cron",
         _PLAIN,

@@ -23,6 +23,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.server.state_machine import Machine
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.checkers.cron_log import CronLog
+from tests.simulator.chaos.checkers.lost_work import LostWork
 from tests.simulator.chaos.checkers.queue_items import check_attempts
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.logs import Log, Snapshot
@@ -70,6 +71,7 @@ class _Reference:
     def __init__(self, log: Log) -> None:
         self._log, self.machine = log, log.new_machine()
         self.cron = CronLog(self.machine, stride=4)
+        self._lost_work = LostWork()
 
     def replay(self, entries: Iterable[Entry]) -> None:
         for entry in entries:
@@ -95,6 +97,7 @@ class _Reference:
     def _check_tables(self) -> None:
         self.cron.after_entry(self.machine)
         check_attempts(self.machine)
+        self._lost_work.after_entry(self.machine)
 
 
 def _reload(shadow: Machine, snapshot: Snapshot, random: Random) -> Machine:

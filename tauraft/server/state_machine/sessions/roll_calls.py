@@ -1,0 +1,75 @@
+"""Tells plugins when a session that they await has been heard from (SAFETY 108).
+
+A plugin lists the sessions that it awaits in one of its tables (``FsmOptions.awaits_sessions``), so this module has no
+replicated state of its own. ``server.service.keepalives`` asks the clients for their keepalives.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from tauraft.fsm import FSM, Table
+from tauraft.fsm.codecs.codec import names_of
+from tauraft.fsm.declarations.options import FsmOptions
+from tauraft.fsm.tables import ABSENT
+from tauraft.protocol.delegation import Attempt
+from tauraft.server.state_machine.notifications import Notifications
+from tauraft.server.state_machine.runner import Runner
+
+_ATTEMPT: Final = (Attempt.fsm, Attempt.tag)
+
+
+class RollCalls:
+    """Passes keepalives on to the plugins that await them, and tells the replica when to ask for keepalives."""
+
+    def __init__(self, runner: Runner, notifications: Notifications) -> None:
+        self._runner = runner
+        self._notifications = notifications
+        # Every entry looks at these tables, so they are only collected again when the plugins have changed.
+        self._tables: Sequence[Table[Any, Any]] = ()
+        self._fsms: dict[str, FSM] | None = None
+        self._woken = 0
+
+    def hear(self, renewed: Sequence[int]) -> None:
+        """Notify the plugins that await one of the sessions that a command has just renewed."""
+        runner = self._runner
+        for name in sorted(runner.fsms):
+            table = _table_of(runner.fsms[name])
+            # A plugin that cannot run now hears of a later keepalive.
+            if table and name != runner.paused and runner.why_suspended(name) is None:
+                alive = sorted({*renewed, *self._callers_of(renewed)})
+                if heard := [session for session in alive if next(table.under(session), None) is not None]:
+                    self._notifications.tell_heard(runner.fsms[name], heard)
+
+    def _callers_of(self, gateways: Iterable[int]) -> Iterator[int]:
+        """Yield the detached sessions that wait through one of ``gateways``, unless their own renewal is overdue."""
+        runner = self._runner
+        for gateway in filter(None, map(runner.sessions.get, gateways)):
+            for ticket in gateway.tickets.values():
+                if names_of(ticket.payload) == _ATTEMPT:
+                    attempt = runner.registry.decode(ticket.payload)
+                    assert isinstance(attempt, Attempt)
+                    caller = runner.sessions.get(attempt.session)
+                    if caller is not None and caller.expires_ns - runner.now_ns >= caller.ttl_ns // 2:
+                        yield caller.id
+
+    def is_any_awaited(self) -> bool:
+        runner = self._runner
+        if self._fsms is not runner.fsms or self._woken != runner.woken:
+            self._fsms, self._woken = runner.fsms, runner.woken
+            self._tables = [table for table in map(_table_of, runner.fsms.values()) if table is not None]
+        return any(self._tables)
+
+    def is_due(self) -> bool:
+        """Return whether the current entry has made a plugin await another session. This decides nothing replicated."""
+        if not self.is_any_awaited():
+            return False
+        names = {table.name for table in self._tables}
+        changes: Iterable[Any] = (change for frame in self._runner.changes for change in frame.changes)
+        return any(name in names and old is ABSENT for name, _, old, _ in changes)
+
+
+def _table_of(fsm: FSM) -> Table[Any, Any] | None:
+    option = FsmOptions(type(fsm)).awaits_sessions
+    return None if option is None else getattr(fsm, option[0])
