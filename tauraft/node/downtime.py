@@ -10,18 +10,19 @@ from __future__ import annotations
 import math
 import posixpath
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final
 
 import msgpack
 
+from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.server.replica import Replica
 from tauraft.storage.file_system import FileSystem, read_checked, write_checked
 from tauraft.util.names import is_bundled
 
 FILE: Final = "stopped-at"
 MAX_DUE_TIMERS: Final = 10_000  # no command runs until the timers that became due have fired
-CRON: Final = "tauraft.cron"
 
 
 class Downtime:
@@ -36,7 +37,7 @@ class Downtime:
         replica, raft, machine = self._replica, self._replica.raft, self._replica.machine
         has_caught_up = replica.is_leader and machine.applied_term == raft.term
         is_alone = raft.membership.all_members() == {replica.me}
-        if self._clock_id and has_caught_up and is_alone and len(machine.sessions) == 0 and not self._may_skip_run():
+        if self._clock_id and has_caught_up and is_alone and len(machine.sessions) == 0 and self._may_jump():
             now_ns, _ = replica.cluster_clock.stamp()
             stopped_ns = replica.clock.boottime_ns()  # read second, so that a pause in between is not counted twice
             record = [self._clock_id, replica.cluster_id, raft.term, now_ns, stopped_ns, self._limit_ns()]
@@ -55,17 +56,14 @@ class Downtime:
             elapsed_ns = replica.clock.boottime_ns() - stopped_ns
             replica.cluster_clock.saw(term, min(now_ns + elapsed_ns, limit_ns))
 
-    def _may_skip_run(self) -> bool:
-        """Return whether a jump could end the grace of a cron run that may be waiting for its function's limit."""
-        tables, timers = self._replica.machine.tables, self._replica.machine.system.timer_places
-        for job, order in tables.find(f"{CRON}/pending") or ():  # the table is absent until cron is used
-            if (CRON, f"grace/{order}") in timers:
-                row = tables[f"{CRON}/jobs"].get(job)  # a schedule with ``function=`` is in another table
-                if row is None or job in tables[f"{CRON}/functions"]:
-                    return True
-                if row.policy.overlap != "forbid" or row.policy.misfire == "all":
-                    return True
-        return False
+    def _may_jump(self) -> bool:
+        """Return whether no plugin would be harmed if the cluster's clock jumped at the next start."""
+        machine = self._replica.machine
+        for fsm in machine.active_fsms():
+            fears_jump = FsmOptions(type(fsm)).fears_clock_jump
+            if fears_jump is not None and fears_jump(fsm, partial(machine.timers.is_set, fsm.fsm_name)):
+                return False
+        return True
 
     def _limit_ns(self) -> float:
         """Return the latest cluster time to which the next start may jump."""

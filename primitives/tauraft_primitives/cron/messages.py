@@ -920,6 +920,7 @@ class Due(Command[None], fsm=CRON, by_timer=True):
     """Create the runs of a cron job that have become due. Sent by a timer."""
 
     job: str
+    made_up: int = field(default=0, metadata={"tauraft_level": 7})  # the missed ticks that earlier portions have fired
 
 
 @dataclass(frozen=True, slots=True)

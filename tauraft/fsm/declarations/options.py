@@ -169,6 +169,14 @@ class FsmOptions:
         """Whether a hold-off ignores the rows that ``@session_ended`` removes, and judges only by fencing tokens."""
         return self._if_bundled("only_registers_sessions", False)
 
+    @property
+    def fears_clock_jump(self) -> Callable[[FSM, Callable[[str], bool]], bool] | None:
+        """The method that returns whether a sole member's stop must not be counted in the current state (SAFETY 15).
+
+        It gets a function that returns whether the plugin has a timer with a given key.
+        """
+        return self._if_bundled("fears_clock_jump", None)
+
     def _if_bundled(self, name: str, default: T) -> T:
         return getattr(self._fsm, name, default) if is_bundled(self._fsm.fsm_name) else default
 

@@ -23,7 +23,16 @@ from tauraft.server.replica import (
     versions_of,
     voters_running,
 )
-from tauraft.server.state_machine import ABANDONED, Migration, Trial, TrialState, judge, levels, may_pass_later
+from tauraft.server.state_machine import (
+    ABANDONED,
+    Migration,
+    Trial,
+    TrialState,
+    judge,
+    levels,
+    may_pass_later,
+    resumes_by_itself,
+)
 from tauraft.util.addresses import is_loopback
 from tauraft.util.names import SYSTEM
 
@@ -167,7 +176,7 @@ def warnings(replica: Replica) -> list[str]:
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [
-        f"{name} is suspended: {row.suspended}; install a new version, or remove the cause and run `tauraft resume-plugin`; other plugins are not affected"
+        f"{name} is suspended: {row.suspended}; {_way_out(name, row.suspended)}; other plugins are not affected"
         for name, row in replica.machine.system.manifest.items()
         if row.suspended
     ]
@@ -228,6 +237,14 @@ def _is_worth_a_warning(replica: Replica, member: Member, health: ObservedHealth
         case HealthState.CATCHING_UP:
             return is_lasting
     return True
+
+
+def _way_out(name: str, reason: str) -> str:
+    if resumes_by_itself(name, reason):
+        return (
+            f"upgrade all members to tauraft 0.11.0 or later, which resumes it, or run `tauraft resume-plugin {name}`"
+        )
+    return "install a new version, or remove the cause and run `tauraft resume-plugin`"
 
 
 def _of_hold_off(replica: Replica) -> str:

@@ -234,7 +234,7 @@ class Recorder:
 
     def _stand(self) -> HistoryEnd:
         machine = self._machine
-        return HistoryEnd(machine.revision, machine.applied_index, machine.wall_ns // 1_000)
+        return HistoryEnd(machine.revision, machine.applied_index, machine.present_ns // 1_000)
 
     def _gap(self, start: HistoryEnd) -> None:
         self.gaps += 1

@@ -26,6 +26,7 @@ from tauraft.server.state_machine.handlers.plugin_errors import Explanations, Pl
 from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer, RefusedTimers
 from tauraft.server.state_machine.handlers.timer_units import TimerUnits
 from tauraft.server.state_machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
+from tauraft.server.state_machine.present import BUNDLED, THIRD_PARTY
 from tauraft.server.state_machine.quota import reserve_bytes
 from tauraft.server.state_machine.registry import Registry, decode_fields, encode_fields, load_plugins, registry_of
 from tauraft.server.state_machine.replay.receipts import REVISIONS, Difference
@@ -36,7 +37,7 @@ from tauraft.server.state_machine.replay.unopened_sessions import UnopenedSessio
 from tauraft.server.state_machine.sessions.session_runner import BETWEEN_WAITS_NS
 from tauraft.server.state_machine.sessions.store import Outcome, SessionEvent, StoredState
 from tauraft.server.state_machine.tables import MemoryRow, Migration, ReplicaRow, Trial
-from tauraft.server.state_machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
+from tauraft.server.state_machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY, TOO_MANY_TIMERS, Timers, resumes_by_itself
 from tauraft.server.state_machine.unknown import AWAITED
 from tauraft.server.state_machine.upgrades.activation import ABANDONED, BETWEEN_PORTIONS_NS
 from tauraft.server.state_machine.upgrades.pending_work import NotYet
@@ -63,5 +64,5 @@ __all__ = [
     "encode_fields", "explain", "handler_that_raised", "has_fewer_rows", "has_spare_stack", "has_unnoticed_edits",
     "hash_rows", "is_digest", "judge", "load_plugins", "may_pass_later", "may_replace", "migrations_from", "pack_item",
     "read_header", "receipts_in", "redeclare", "registry_of", "reserve_bytes", "unpack_items", "unpack_parts",
-    "weigh_value",
+    "weigh_value", "BUNDLED", "THIRD_PARTY", "Timers", "TOO_MANY_TIMERS", "resumes_by_itself",
 ]  # fmt: skip

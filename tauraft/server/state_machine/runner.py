@@ -47,13 +47,14 @@ from tauraft.server.state_machine.handlers.monitor import HandlerMonitor, blame
 from tauraft.server.state_machine.handlers.plugin_errors import Explanations
 from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
 from tauraft.server.state_machine.handlers.timer_units import TimerUnits
+from tauraft.server.state_machine.present import Present
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.replay.plugin_trace import PluginTrace
 from tauraft.server.state_machine.sessions import stored_errors
 from tauraft.server.state_machine.sessions.places import Lines
 from tauraft.server.state_machine.sessions.store import Sessions
 from tauraft.server.state_machine.tables import QuotaRow, System
-from tauraft.server.state_machine.timers import Timers
+from tauraft.server.state_machine.timers import Timers, resumes_by_itself
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.types import Sample
 from tauraft.util.names import SYSTEM, is_bundled
@@ -81,10 +82,11 @@ class Runner:
         self.system = System()
         self.add_tables(self.system)
         self.timers = Timers(self.system)
+        self.present = Present(self.system, self.timers)
         self.lines = Lines(self.sessions, self.system)
         self.revision = 0
         self.now_ns = 0
-        self.wall_ns = 0
+        self.wall_ns = 0  # the time of the last entry, which is behind ``present_ns`` during a catch-up
         self.level = levels.OLDEST  # the cluster level
         # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
         self.user_commands = 0
@@ -120,6 +122,11 @@ class Runner:
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
         self.on_refused_timer: Callable[[RefusedTimer], object] = lambda refused: None  # also only for logging
+
+    @property
+    def present_ns(self) -> int:
+        """The cluster's wall time, even while the entries' time is held back after a gap (SAFETY 106)."""
+        return self.present.seen_by(SYSTEM, self.wall_ns)
 
     def wake(self, name: str) -> FSM | None:
         """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.
@@ -334,6 +341,8 @@ class Runner:
         until = "a new version of it is active"
         if self.level >= levels.NAMES_RESUME:
             until += f", or the cause is removed and `tauraft resume-plugin {fsm}` is run"
+            if resumes_by_itself(fsm, row.suspended):
+                until = f"a member with tauraft 0.11.0 or later leads, or `tauraft resume-plugin {fsm}` is run"
         return PluginSuspended(f"{fsm} is suspended until {until} ({row.suspended}); nothing changed", plugin=fsm)
 
     def why_inactive(
@@ -725,7 +734,7 @@ class Runner:
         if changes:
             revision = self.revision
             self.changes.append(
-                RevisionChanges(revision, self.now_ns, self.wall_ns, changes, session, first or revision)
+                RevisionChanges(revision, self.now_ns, self.present_ns, changes, session, first or revision)
             )
 
     def in_own_scope(self, act: Callable[[], object]) -> None:

@@ -12,9 +12,9 @@ from tauraft import Cluster
 from tauraft.errors import PluginSuspended
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.protocol.system import Tick
-from tauraft.server.replica.proposing.proposer import CLOSES_AFTER_NS, MAX_BACKLOG_NS
+from tauraft.server.replica.proposing.backlog import CLOSES_AFTER_NS, MAX_BACKLOG_NS
 from tauraft.server.state_machine import levels
-from tauraft.server.state_machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
+from tauraft.server.state_machine.timers import AT_ONCE
 from tauraft.testing import MemoryCluster
 from tests.primitives.harness import SECOND_NS, Harness
 
@@ -195,12 +195,3 @@ def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:
     assert schedule("late") == 4
     replica.machine._runner.in_own_scope(lambda: timers.cancel("acme.bells", "0"))
     assert schedule("later") == 0
-
-
-def test_a_one_time_burst_of_due_timers_does_not_suspend_the_plugin() -> None:
-    replica = Harness(Ticks)
-    replica.open().run(Begin(2 * MAX_FIRED_PER_ENTRY, 1_000_000))
-    timers, now_ns = replica.machine.timers, replica.now_ns + 1_001_000
-    assert replica.machine.has_backlog(now_ns, replica.wall_ns)
-    assert timers.whose_never_end(timers.order, now_ns, replica.wall_ns) is None
-    assert timers.whose_never_end(0, now_ns, replica.wall_ns) == NAME

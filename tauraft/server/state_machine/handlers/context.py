@@ -19,6 +19,7 @@ from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.fsm.declarations.misuse import missing_call
 from tauraft.fsm.wording import worded
 from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.present import BUNDLED
 from tauraft.server.state_machine.timers import END
 from tauraft.util.names import SYSTEM, is_bundled
 
@@ -39,12 +40,12 @@ class CommandContext:
     """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
 
     __slots__ = ("_machine", "_random", "fsm", "index", "message", "now_ns", "proposer", "revision", "sequence",
-                 "session", "term", "wall_ns")  # fmt: skip
+                 "session", "term")  # fmt: skip
 
     def __init__(self, machine: Runner) -> None:
         self._machine = machine
         self._random: Random | None = None
-        self.revision = self.index = self.term = self.now_ns = self.wall_ns = 0
+        self.revision = self.index = self.term = self.now_ns = 0
         self.session: int | None = None
         self.sequence = 0
         self.proposer = ""
@@ -64,6 +65,13 @@ class CommandContext:
     @property
     def level(self) -> int:
         return self._machine.level
+
+    @property
+    def wall_ns(self) -> int:
+        present, wall_ns = self._machine.present, self._machine.wall_ns
+        if not present.of(BUNDLED):
+            return wall_ns
+        return max(present.seen_by(self.fsm, wall_ns), present.of(self.fsm) if self.session is None else 0)
 
     @property
     def wall_time(self) -> datetime:
@@ -129,8 +137,11 @@ class CommandContext:
             self._machine.timer_units.check(
                 type(fsm), handler, command.tag, at_ns, clock == "wall", self.now_ns, self.wall_ns
             )
-        clock_ns = self.wall_ns if clock == "wall" else self.now_ns
-        if at_ns <= clock_ns:
+        clock_ns = seen_ns = self.now_ns
+        if clock == "wall":
+            clock_ns = self._machine.wall_ns
+            seen_ns = self._machine.present.seen_by(self.fsm, clock_ns)
+        if at_ns <= seen_ns:
             # Queue the overdue timer behind the timers that are already due. If a timer's command scheduled it, also
             # add a delay. Otherwise a timer that keeps rescheduling itself in the past would starve all other timers.
             at_ns = clock_ns + (AGAIN_NS if self.session is None else 0)
@@ -211,10 +222,9 @@ class SessionlessContext(CommandContext):
         """Prepare this context to stand in for ``usual`` during one command, and return it.
 
         This is for a command whose caller has no session, such as an HTTP request that acquires nothing. The current
-        log entry's index, term, timestamps and proposer are copied from ``usual``.
+        log entry's index, term, cluster time and proposer are copied from ``usual``.
         """
-        self.index, self.now_ns, self.wall_ns, self.proposer = usual.index, usual.now_ns, usual.wall_ns, usual.proposer
-        self.term = usual.term
+        self.index, self.term, self.now_ns, self.proposer = usual.index, usual.term, usual.now_ns, usual.proposer
         self.readers.clear()
         return self
 
@@ -257,7 +267,7 @@ class AnswerContext:
     @property
     def wall_ns(self) -> int:
         self._machine.time_reads += 1
-        return self._wall_ns
+        return self._machine.present.seen_by(self._fsm, self._wall_ns)
 
     @property
     def wall_time(self) -> datetime:

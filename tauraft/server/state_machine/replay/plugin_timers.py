@@ -69,7 +69,8 @@ class PluginTimers:
             return set()
         mark, now_ns, wall_ns = runner.begin(), runner.now_ns, runner.wall_ns
         delay_ns = max(0, place.deadline_ns - (wall_ns if place.is_wall else now_ns))
-        context.now_ns, context.wall_ns = runner.now_ns, runner.wall_ns = now_ns + delay_ns, wall_ns + delay_ns
+        context.now_ns = runner.now_ns = now_ns + delay_ns
+        runner.wall_ns = wall_ns + delay_ns
         try:
             if isinstance(result := runner.attempt(runner.run_command, message, None, 0), Raised):
                 result.release()
@@ -78,7 +79,7 @@ class PluginTimers:
             runner.undo(mark)
             runner.trace.end_command(False)
             runner.trace.clear()
-            context.now_ns, context.wall_ns = runner.now_ns, runner.wall_ns = now_ns, wall_ns
+            context.now_ns, runner.now_ns, runner.wall_ns = now_ns, now_ns, wall_ns
 
     def _note_change(self, name: str, key: str) -> None:
         stale = self._stale.get(name)

@@ -275,7 +275,9 @@ class SessionRunner:
             for (name, key), (old, new) in joined.items()
             if self._tables.is_change(self._tables[name], old, new)
         ]
-        runner.changes[start:] = [RevisionChanges(runner.revision, runner.now_ns, runner.wall_ns, changes, None, first)]
+        runner.changes[start:] = [
+            RevisionChanges(runner.revision, runner.now_ns, runner.present_ns, changes, None, first)
+        ]
 
     def revoke(self, command: RevokeSession) -> SessionInfo | None:
         """Revoke a session. This cannot be rolled back, so it must not run inside a transaction."""

@@ -116,7 +116,7 @@ class Conversion:
         assert row is not None and successor is not None
         context, before_bytes = runner.context, tables.size_bytes()
         context.index, context.term, context.proposer = index, term, proposer
-        context.now_ns, context.wall_ns = runner.now_ns, runner.wall_ns
+        context.now_ns = runner.now_ns
         tables.consist_of([table for table in tables if not table.is_staged])
         with self._activation.undoing_upgrades():
             runner.revision += 1

@@ -457,6 +457,7 @@ def upkeep(world: World) -> None:
     for command in (
         system.Announce("peer", 1, (), "host", "machine", "disk", ()),
         system.NoteAbsence("peer", 1, False),
+        system.CatchUp(1, ""),
         system.ReportMemory("peer", 1 << 30, 1),
         system.ForgetMember("peer"),
         system.UseToken("expired", 0, "peer", 1),

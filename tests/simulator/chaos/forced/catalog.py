@@ -12,6 +12,7 @@ from tests.simulator.chaos.forced import (
     deployments,
     edits,
     expiry,
+    gaps,
     gateways,
     holds,
     links,
@@ -97,6 +98,16 @@ _PLANS: Final = (
             links.cut_a_host_from_the_leader,
             links.stop_a_host_until_a_keepalive_is_due,
         ),
+    ),
+    ForcedPlan(
+        "gaps",
+        _PLAIN,
+        (
+            gaps.cross_a_gap_with_schedules_alone,
+            gaps.cross_a_gap_with_recurring_timers,
+            gaps.cross_a_gap_during_a_failover,
+        ),
+        plugins=(gaps.Auctions,),
     ),
     ForcedPlan("broken-locks", replace(_PLAIN, first_release=1), (holds.break_locks_around_an_upgrade,)),
     ForcedPlan(
