@@ -1,6 +1,7 @@
 """Checks that a cron run costs the same however many schedules are stored, and that a burst stalls nobody.
 
     python -m benchmarks.cron_scale [--schedules 100000] [--burst 10000] [--beside OTHER_CHECKOUT]
+    python -m benchmarks.cron_scale --outage [--schedules 10000] [--spec "*/5 * * * *"]
 
 One process is a durable single-member cluster, and runs a function that does nothing. It stores daily schedules in
 several time zones, none of which falls due during the benchmark.
@@ -13,6 +14,10 @@ The exit code is 1 if a run costs more than 1.5 times as much afterwards, or if 
 
 With ``--beside``, only the burst is measured, in turns with this checkout and with another one, such as that of 0.5.0.
 The exit code is then 1 unless the median burst is at least twice as fast here, and the client waits at most 0.5 s.
+
+With ``--outage``, ``cron_outage.py`` measures the catch-up after an outage instead. The exit code is then 1 if 60 hours
+cost more than 1.3 times as much as 12, if a schedule costs more than 1.5 times as much among ``--schedules`` as among
+1,000, if a log entry takes more than 0.2 s, or if another client loses its lease or waits more than 1 s for a lock.
 """
 
 from __future__ import annotations
@@ -33,6 +38,7 @@ from zoneinfo import ZoneInfo
 import psutil
 
 import tauraft
+from benchmarks import cron_outage
 from benchmarks.crowds import Neighbour, in_turns, member
 
 FEW = 100
@@ -151,19 +157,24 @@ def compare(other: Path, burst: int, rounds: int) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--schedules", type=int, default=100_000)
+    parser.add_argument("--schedules", type=int, help="the default is 100,000, or 10,000 with --outage")
+    parser.add_argument("--outage", action="store_true", help="measure the catch-up after an outage")
+    parser.add_argument("--spec", default="*/5 * * * *", help="the schedule of the jobs, with --outage")
     parser.add_argument("--burst", type=int, default=10_000)
     parser.add_argument("--beside", type=Path, metavar="OTHER_CHECKOUT")
     parser.add_argument("--rounds", type=int, default=3, help="how many bursts each checkout gets with --beside")
     parser.add_argument("--only-burst", action="store_true", help="print only the burst's seconds and the worst wait")
     arguments = parser.parse_args()
+    if arguments.outage:
+        return 0 if cron_outage.compare(arguments.schedules or 10_000, arguments.spec) else 1
     if arguments.beside is not None:
         if not (arguments.beside / "tauraft" / "__init__.py").exists():
             parser.error(f"--beside needs a checkout of tauraft, but {arguments.beside} has no tauraft package")
         return 0 if compare(arguments.beside.resolve(), arguments.burst, arguments.rounds) else 1
     with tempfile.TemporaryDirectory(prefix="cron-scale-") as directory:
         os.environ["TAURAFT_STATE_DIR"] = directory
-        work = measure_burst(arguments.burst) if arguments.only_burst else measure(arguments.schedules, arguments.burst)
+        schedules = arguments.schedules or 100_000
+        work = measure_burst(arguments.burst) if arguments.only_burst else measure(schedules, arguments.burst)
         return 0 if asyncio.run(work) else 1
 
 
