@@ -89,12 +89,15 @@ class Application:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[AsyncClient]:
-        async with self._stage.program(lambda cluster: cluster.cron(None, name="sync")(self._run)) as (_, self.cluster):
+        async with self._stage.program(self._declare) as (_, self.cluster):
             for numbers in (range(first, self._count, 10) for first in range(10)):
                 async with trio.open_nursery() as nursery:
                     for number in numbers:
                         nursery.start_soon(self._put, number)
             yield self.cluster
+
+    def _declare(self, cluster: AsyncClient) -> None:
+        cluster.cron(None, name="sync")(self._run)
 
     async def _put(self, number: int) -> None:
         options, _ = POLICIES[number % len(POLICIES)]
