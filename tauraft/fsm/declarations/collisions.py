@@ -1,4 +1,4 @@
-"""Warns when a plugin's class defines a name that tauraft uses for an attribute or a hook of its own.
+"""Warns when a plugin's class defines a name that tauraft uses for an attribute, a hook or a plugin of its own.
 
 Released versions have accepted these classes, and such a class works until the name is used. It is therefore neither
 refused nor repaired: a repair would change the plugin's digest or its results. The checks run when the class is
@@ -12,7 +12,9 @@ from functools import cached_property
 from types import FunctionType
 from typing import Any, Final
 
+from tauraft.fsm.declarations.hints import BUNDLED_MODULES
 from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
 
 _METHODS: Final = (FunctionType, staticmethod, classmethod, property, cached_property)
 _MESSAGE_ATTRIBUTES: Final = ("fsm", "tag", "_touches", "_only_reads", "_cluster_level")
@@ -47,6 +49,17 @@ def warn_of_fsm_names(fsm: Any, version: int, attributes: Collection[str], metho
             "%s.upgrade handles a message, but tauraft also calls upgrade() when it activates version %d; give the "
             "handler another name",
             fsm.__name__, version,
+        )  # fmt: skip
+
+
+def warn_of_bundled_name(fsm: type, name: str) -> None:
+    """Check the name that a class statement gives to a state machine."""
+    if is_bundled(name) and not fsm.__module__.startswith(BUNDLED_MODULES):
+        _log.warning(
+            "%s is named %r, so it counts as one of tauraft's own plugins, and misses the checks that protect yours "
+            "from edits and failed upgrades. Unless a cluster already runs it, begin its name with an owner of your "
+            "own, as in 'acme.%s'",
+            fsm.__name__, name, name.partition(".")[2],
         )  # fmt: skip
 
 
