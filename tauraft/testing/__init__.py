@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _REPORT_PREFIX = "check_fsm: "  # starts each line that check_fsm prints, so that the pytest plugin can find it
 _WARNING_PREFIX = "tauraft.testing: warning: "  # the same for warnings about an ``upgrade`` method
+_RECORD_PREFIX = "TAURAFT_RECORD: "  # the same for the files that ``TAURAFT_RECORD=1`` has written
 _HOMES = {
     "AsyncMemoryCluster": "memory_cluster",
     "FSMReport": "fsm_coverage",

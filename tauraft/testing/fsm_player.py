@@ -129,6 +129,9 @@ class Effects:
     answered: list[type[Message[Any]]] = field(default_factory=list)  # the classes of the commands that were answered
 
 
+PlayScenario: TypeAlias = Callable[[Callable[[Step], Effects]], None]  # takes the function that plays one step
+
+
 class Replica:
     """One replica of the state machine under test.
 
@@ -227,6 +230,8 @@ class Player:
         self.acknowledged: set[tuple[int, int]] = set()  # answers that were delivered, by session id and sequence
         self.later = later
         self.wanted: set[str] = set()  # the plugins to which a step, a handler or a timer has sent a message
+        self.submitted = (0, 0)  # the session id and sequence of the current step's command, if it has one
+        self.on_outcome: Callable[[Outcome], object] | None = None  # gets the answer to each command of a step
         self._registry = registry
         self._now_ns = SECOND_NS
         self._sessions: dict[int, _Session] = {}
@@ -246,6 +251,11 @@ class Player:
     def is_migrating(self) -> bool:
         return bool(self.replica.machine.paused)
 
+    @property
+    def crash(self) -> BaseException | None:
+        """The first exception that a plugin raised in the latest log entry, other than ``Refused``."""
+        return self._errors[0] if self._errors else None
+
     def until_next_timer_ns(self) -> int | None:
         """Return the time until the next timer is due, or None if none is due within a few years."""
         machine = self.replica.machine
@@ -257,7 +267,7 @@ class Player:
 
     def play(self, step: Step) -> Effects:
         self.steps.append(step)
-        self._effects = Effects()
+        self._effects, self.submitted = Effects(), (0, 0)
         match step:
             case Send(_, Query() as query):
                 self._ask(query)
@@ -299,7 +309,7 @@ class Player:
 
     def _submit(self, session: _Session, command: Command[Any]) -> None:
         session.last_sequence += 1
-        place = session.id, session.last_sequence
+        place = self.submitted = session.id, session.last_sequence
         self._unanswered[place] = command
         self._append(Item(*place, 0, 0, self._registry.encode(command)))
         self._effects.is_waiting = place in self._unanswered
@@ -344,6 +354,8 @@ class Player:
         for outcome in self.replica.apply(encode_batch(self._now_ns, WALL_START_NS + self._now_ns, "leader", [item])):
             command = self._unanswered.pop((outcome.session, outcome.sequence), None)
             is_own = (outcome.session, outcome.sequence) == (item.session, item.sequence)
+            if command is not None and self.on_outcome is not None:
+                self.on_outcome(outcome)
             if command is not None and outcome.kind is AnswerKind.VALUE:
                 effects.answers.insert(0 if is_own else len(effects.answers), decode_answer(command, outcome.data))
                 effects.answered.append(type(command))

@@ -39,6 +39,8 @@ class FSMViolation(AssertionError):
     - ``hash-order``: A result depends on the iteration order of a set, or on the local time zone.
     - ``declaration``: A field or table is declared in a way that would lose data, so a cluster would refuse the plugin.
       This rule also covers a migration, an ``upgrade`` method or an index that would have no effect.
+    - ``released``: The code of the version differs from its copy in the file ``released``, or that file is missing or
+      unusable.
     - ``unreached``: A handler never succeeded, and ``unreached="raise"`` was passed. Handlers include timers,
       ``@withdraws``, ``@session_ended``, ``@migrates`` and ``upgrade``.
     """
