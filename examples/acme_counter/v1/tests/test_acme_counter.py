@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import acme_counter.handle
 import pytest
@@ -17,6 +18,11 @@ from tauraft.testing import MemoryCluster, SimulatedCluster, check_fsm
 def test_replicas_cannot_differ_and_no_handler_crashes() -> None:
     report = check_fsm(AcmeCounterFSM)
     assert not report.crashes
+
+
+def test_released_code_is_unchanged() -> None:
+    """Until a cluster runs version 1, delete its file after an edit, and run ``TAURAFT_RECORD=1 pytest``."""
+    check_fsm(AcmeCounterFSM, released=Path(__file__).parent / "released/version-1.txt", examples=1, unreached="ignore")
 
 
 def test_it_adds(tauraft_cluster: MemoryCluster) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from acme_counter.messages import FSM_NAME, Add, Additions, Get
 from tauraft import hookimpl
 from tauraft.errors import Refused
-from tauraft.fsm import FSM, Context, Table, answers, applies
+from tauraft.fsm import FSM, Context, QueryContext, Table, answers, applies, migrates
 
 MOST: Final = 2**53
 
@@ -40,10 +40,11 @@ class AcmeCounterFSM2(AcmeCounterFSM, version=2):
 
     additions: Table[str, int]
 
-    def upgrade(self, from_version: int, context: Context) -> None:
-        """Fill the new table from the existing ``counts``. This runs once, in the entry that activates this version."""
-        for name, _ in self.counts.items():
-            self.additions[name] = 1  # an existing counter was added to at least once
+    @migrates(AcmeCounterFSM, "counts")
+    def count_first_addition(self, name: str, total: int, context: QueryContext) -> tuple[str, int]:
+        """Keep a row of ``counts``, and fill the new table. tauraft calls this for each row, a few rows at a time."""
+        self.additions[name] = 1  # an existing counter was added to at least once
+        return name, total
 
     def add(self, command: Add, context: Context) -> int:
         total = super().add(command, context)
