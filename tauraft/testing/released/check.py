@@ -19,6 +19,8 @@ from tauraft.testing.released.search import Different, Search, compare_declarati
 from tauraft.testing.released.used_code import Untraceable, used_code
 from tauraft.testing.released.values import Literals
 
+__tracebackhide__ = True  # pytest then shows the message without this module's code
+
 MAX_DIFF_LINES: Final = 40
 EDIT_STEPS: Final = 10_000  # the size of the search that must find no difference before an edit is accepted
 COPY_STEPS: Final = 600  # the size of the search that checks a new copy against the code from which it was made

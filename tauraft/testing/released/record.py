@@ -90,7 +90,7 @@ class Record:
             for tag, old_start, old_end, start, end in group:
                 lines += [f"- {line}" for line in old[old_start:old_end] if tag != "equal"]
                 lines += [f"{' ' if tag == 'equal' else '+'} {line}" for line in new[start:end]]
-        return lines
+        return [line for line in lines if not line.startswith("  # ")]  # The heading names the file.
 
     def _lines(self, first: str) -> Iterator[str]:
         """Yield the code as this Python writes it, with the statements whose order cannot matter sorted."""

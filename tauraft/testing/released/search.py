@@ -8,6 +8,7 @@ work, so it is repeatable. Only very slow handlers reach its limit on processor 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -27,7 +28,7 @@ from tauraft.server.state_machine import Registry, StoredSchema, beyond_schema, 
 from tauraft.testing.fsm_player import Advance, Effects, GiveUp, Install, Leave, Migrate, Send, Step, Upgrade
 from tauraft.testing.fsm_values import Fact, Samples, facts_in
 from tauraft.testing.released.copy_process import Copy, later_of
-from tauraft.testing.released.observer import MAX_STEP_LINES, Declarations, Endless, Note, Observer, Tracer
+from tauraft.testing.released.observer import MAX_STEP_LINES, Declarations, Endless, Note, Notes, Observer, Tracer
 from tauraft.testing.released.values import EdgeGenerator, Literals
 
 NEW_STEPS: Final = 16
@@ -45,7 +46,7 @@ SHRINKING_STEPS: Final = 2_500
 SESSIONS: Final = 3
 _DURATIONS_S: Final = (1, 60, 3_600, 7 * 3_600, 86_400, 4 * 86_400, 20 * 86_400)
 _IDS: Final[Mapping[type, Callable[[int], Any]]] = {str: "n{}".format, int: int, UUID: lambda one: UUID(int=one)}
-_NOTHING: Final = Note("", "nothing")
+_NOTHING: Final = Note("", "")
 
 
 class Different(Exception):
@@ -104,9 +105,9 @@ def compare_messages(fsm: type[FSM], copy: Copy, literals: Literals, files: Coll
         except Endless as where:
             raise Different(f"Decoding {text} does not end ({where}).") from None
         except errors.InvalidCommand as error:
-            raise Different(f"The message {text:.{MAX_SHOWN_CHARS}} is no longer valid: {error}") from None
+            raise Different(f"The message {_short(text)} is no longer valid: {error}") from None
         if registry.encode(message) != payload:
-            raise Different(f"The message {text:.{MAX_SHOWN_CHARS}} is now read as {message}.")
+            raise Different(f"The message {_short(text)} is now read as {message}.")
 
 
 class Search:
@@ -296,9 +297,8 @@ class Search:
                 if self._add_bundled(released.wanted):  # Only the copy needs that plugin, and has failed without it.
                     return self._replay([self.start[-1], *steps])
                 texts = (
-                    f"\n{one[0].upper()}{one[1:]} differs:"
-                    f"\n  released: {old.get(one, _NOTHING).shown:.{MAX_SHOWN_CHARS}}"
-                    f"\n  now:      {new.get(one, _NOTHING).shown:.{MAX_SHOWN_CHARS}}"
+                    f"\n{_short(one[0].upper() + one[1:])} differs:"
+                    f"\n  released: {_shown(old, one)}\n  now:      {_shown(new, one)}"
                     for one in subjects[:MAX_SHOWN_SUBJECTS]
                 )
                 return _Finding(steps[:count], "".join(texts))
@@ -319,5 +319,17 @@ class Search:
                     finding = self._replay([*steps[:low], *installs, *steps[at:]]) or finding
                 at = min(low, len(finding.steps) - 1)
             size = size // 2 or int(len(finding.steps) < count)
-        shown = [f"\n  {one!s:.{MAX_SHOWN_CHARS}}" for one in finding.steps if not isinstance(one, Install)]
+        shown = [f"\n  {_short(str(one))}" for one in finding.steps if not isinstance(one, Install)]
         return Different(f"After these steps:{''.join(shown)}{finding.text}")
+
+
+def _shown(notes: Notes, subject: str) -> str:
+    if subject in notes:
+        return _short(notes[subject].shown)
+    return "no answer" if subject.startswith("the answer") else "not changed by this step"
+
+
+def _short(text: str) -> str:
+    """Write a long generated string as a product, such as ``'a' * 91``, and cut off what is still too long."""
+    text = re.sub(r"'([ax])\1{15,}'", lambda run: f"'{run[1]}' * {len(run[0]) - 2}", text)
+    return text if len(text) <= MAX_SHOWN_CHARS else f"{text[:MAX_SHOWN_CHARS]}..."

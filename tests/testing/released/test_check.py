@@ -180,6 +180,8 @@ def test_a_refactor_and_new_fields_are_accepted(author: Author, capsys: pytest.C
         ("settings.FEE\n", "settings.FEE * (cents != 377)\n", "cents=377"),
         ("settings.FEE\n", "settings.FEE * (context.wall_time.weekday() < 5)\n", "s pass"),
         ("days=30", "days=31", "The timer"),
+        ("if not name:", "if not name or len(name) > 90:", "name='a' * 91"),
+        ("self.accounts.pop(name, None)", "pass", "now:      not changed by this step"),
         ('b"paid"', 'b"done"', "The row tauraft.queues/"),
         ("context.run(Enqueue", "(Enqueue", "The row tauraft.queues/"),
         ("row: row.cents", "row: -row.cents", "The row acme.ledger/accounts.by_cents"),
