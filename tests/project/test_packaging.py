@@ -54,7 +54,10 @@ def test_every_imported_package_is_a_declared_dependency() -> None:
     project = PROJECT["project"]
     declared = {normal(requirement) for requirement in project["dependencies"]}
     declared |= {normal(requirement) for extra in project["optional-dependencies"].values() for requirement in extra}
-    imported = {name for package in PACKAGES for file in (ROOT / package).rglob("*.py") for name in imported_by(file)}
+    files = {file for package in PACKAGES for file in (ROOT / package).rglob("*.py")}
+    hooks = {file for file in files if file.match("pyinstaller/hook-*.py")}  # only PyInstaller runs these
+    assert {normal(name) for file in hooks for name in imported_by(file)} == {"pyinstaller"}
+    imported = {name for file in files - hooks for name in imported_by(file)}
     # pytest and hypothesis are exempt: tauraft.testing runs in users' test suites, which install them.
     assert {normal(name) for name in imported} <= declared | {"pytest", "hypothesis"}
 
