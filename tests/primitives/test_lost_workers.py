@@ -6,7 +6,7 @@ import pytest
 
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.once.fsm import Once
-from tauraft_plugins.partitions.fsm import Partitions
+from tauraft_plugins.partitions.fsm import OFFERS_REASSIGNED, Partitions
 from tauraft_plugins.queues.fsm import MAX_PASSED_OVER, Queues
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.once.messages import Begin
@@ -149,3 +149,16 @@ def test_a_partition_passes_through_dead_workers() -> None:
     *_, reply = [one.run(TakePartition("p", one.run(JoinWorkers("p", 1)).value)) for one in sessions]
     replica.advance(13)
     assert reply.value.token
+
+
+@pytest.mark.parametrize("level", [OFFERS_REASSIGNED - 1, OFFERS_REASSIGNED])
+def test_a_partition_that_was_reassigned_before_its_holder_was_lost_goes_to_its_waiting_worker(level: int) -> None:
+    replica = Harness(Partitions, level=level)
+    dead = replica.open()
+    worker = dead.run(JoinWorkers("p", 2)).value
+    assert {dead.run(TakePartition("p", worker)).value.partition for _ in range(2)} == {0, 1}
+    replies = [
+        one.run(TakePartition("p", one.run(JoinWorkers("p", 2)).value)) for one in (replica.open(), replica.open())
+    ]
+    dead.end()
+    assert [reply.is_done for reply in replies] == [level >= OFFERS_REASSIGNED, True]

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
@@ -38,6 +38,8 @@ from tauraft_primitives.partitions.messages import (
     TakenPartition,
     TakePartition,
 )
+
+OFFERS_REASSIGNED: Final = 7  # from this cluster level on, a removed worker's partitions all go to waiting workers
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,6 +338,11 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
                 self.free[name, self._forget_hold(name, partition, context).target, partition] = None
         if self._workers_of(name):
             self._share(name, context)
+            if context.level >= OFFERS_REASSIGNED:
+                # A partition that had been reassigned earlier keeps its target, so ``_share`` has not offered it.
+                for partition in (partition for worker in gone for partition in held.get(worker, ())):
+                    if not (row := self.assigned[name, partition]).holder:
+                        self._offer(name, partition, row.target, context)
             return
         del self.counts[name]
         for place, row in self._partitions_of(name):

@@ -19,7 +19,7 @@ from tauraft_plugins.groups.fsm import Groups
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import SETTLES_ON_ARRIVAL, Locks
 from tauraft_plugins.once.fsm import Once
-from tauraft_plugins.partitions.fsm import Partitions
+from tauraft_plugins.partitions.fsm import OFFERS_REASSIGNED, Partitions
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_plugins.rwlocks.fsm import RwLocks
 from tauraft_plugins.semaphores.fsm import Semaphores
@@ -72,6 +72,12 @@ def _check_once(fsm: Once) -> Iterator[str]:
             yield f"a caller waits for {name!r}, which nobody runs"
 
 
+def _check_partitions(fsm: Partitions) -> Iterator[str]:
+    for name, worker, partition in fsm.free:
+        if next(fsm.takers.under(name, worker), None) is not None:
+            yield f"a worker waits although the partition {partition} of {name!r} is free for it"
+
+
 class Kind(NamedTuple):
     """The names of a plugin's tables of holds and waiters. ``is_hold`` selects the rows that are holds."""
 
@@ -88,10 +94,12 @@ KINDS: Final[dict[type, Kind]] = {
     Elections: Kind("terms", "candidates", _check_elections),
     Once: Kind("runs", "waiters", _check_once, lambda row: row.state == "running"),
     Queues: Kind("items", "waiters", is_hold=lambda row: row.state == "claimed"),
-    Partitions: Kind("assigned", "takers", is_hold=lambda row: row.holder),
+    Partitions: Kind("assigned", "takers", _check_partitions, is_hold=lambda row: row.holder),
     Groups: Kind("members"),
     KeyValue: Kind("leases"),
 }
+# Below these levels, a request could wait for a free lock or partition until the next change.
+_CHECKED_FROM: Final[dict[type, int]] = {Locks: SETTLES_ON_ARRIVAL, Partitions: OFFERS_REASSIGNED}
 
 
 class HoldTables:
@@ -100,7 +108,7 @@ class HoldTables:
     def __init__(self) -> None:
         self._tokens: dict[Kind, set[int]] = {}  # of the holds after the previous entry
         self._misdirected: set[int] = set()  # the tokens of leases that were transferred to no live session
-        self._has_run_old_level = False
+        self._has_run_old_level: set[Kind] = set()
 
     def after_entry(self, machine: Machine) -> None:
         for fsm in machine.active_fsms():
@@ -126,10 +134,9 @@ class HoldTables:
         for token in filter(fsm.is_held, self._tokens.get(kind, tokens) - tokens):
             yield f"the token {token} of an ended hold still passes"
         self._tokens[kind] = tokens
-        # Below that level, a request that overtook others could wait for a free lock until the queue's next change.
-        if type(fsm) is Locks:
-            is_old = self._has_run_old_level or machine._runner.level < SETTLES_ON_ARRIVAL
-            self._has_run_old_level = is_old and bool(waiters)
-            if self._has_run_old_level:
-                return
+        is_old = kind in self._has_run_old_level or machine._runner.level < _CHECKED_FROM.get(type(fsm), 0)
+        if is_old and waiters:
+            self._has_run_old_level.add(kind)
+            return
+        self._has_run_old_level.discard(kind)
         yield from kind.check(fsm)
