@@ -10,7 +10,8 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import firing
 from tauraft_plugins.cron.machine.due import MAX_CAUGHT_UP, MAX_SKIPPED_ROWS, MISSED_OF_ALL
 from tauraft_plugins.cron.machine.tables import CROSSES_GAPS
-from tauraft_primitives.cron.messages import Pause
+from tauraft_primitives.cron.messages import Pause, Plan, Put
+from tauraft_primitives.cron.specs import read_spec
 from tests.primitives.cron.jobs import START, Runner, declare, done, offsets, rows, states
 from tests.primitives.harness import SECOND_NS, Harness
 
@@ -75,6 +76,18 @@ def test_only_a_long_series_among_many_jobs_shares_one_row(others: int, missed: 
     assert (len(history), fired(replica)) == (expected, [10 * missed])
     ends = [((row.until or row.scheduled_at) - START).total_seconds() for row in history]
     assert offsets(replica) == [10, *(end + 10 for end in ends[:-1])], "the rows must cover every tick once"
+
+
+@pytest.mark.parametrize(("schedules", "expected"), [(2, 6), (3, 2)])
+def test_a_few_skipped_ticks_share_a_row_if_their_outcomes_would_be_dropped(
+    schedules: int, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(firing, "MAX_NOTICES", 10)
+    replica = beside_other_jobs(3)
+    for number in range(schedules):
+        done(replica.open().run(Put(str(number), read_spec("@every 10s", "UTC"), plan=Plan(function="sync"))))
+    jump(replica, 60)
+    assert len(rows(replica, "0")) == expected
 
 
 @pytest.mark.parametrize("change", ["pause", "new schedule"])
