@@ -157,6 +157,7 @@ def test_a_partition_that_was_reassigned_before_its_holder_was_lost_goes_to_its_
     dead = replica.open()
     worker = dead.run(JoinWorkers("p", 2)).value
     assert {dead.run(TakePartition("p", worker)).value.partition for _ in range(2)} == {0, 1}
+    dead.learn()
     replies = [
         one.run(TakePartition("p", one.run(JoinWorkers("p", 2)).value)) for one in (replica.open(), replica.open())
     ]
