@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tauraft import errors
+from tauraft.server.replica.diagnostics.handler_log import MAX_MESSAGES
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft.testing.pytest_plugin import tauraft_cluster
 from tauraft_primitives.locks.messages import Acquire
 from tests.async_tests import on_both_backends
+from tests.polling import wait_until
 
 __all__ = ["tauraft_cluster"]
 
@@ -113,3 +116,27 @@ async def test_advance_expires_locks_and_keys_of_an_async_memory_cluster() -> No
 async def test_closing_with_hundreds_of_held_locks_does_not_hang() -> None:
     async with AsyncMemoryCluster() as cluster:
         await asyncio.gather(*(cluster.lock(f"lock/{number}").acquire() for number in range(250)))
+
+
+@pytest.mark.slow
+def test_an_item_whose_claim_expires_at_the_end_of_an_advance_reaches_a_waiting_worker():
+    """The expiry coincides with a round of keepalives, and the worker must be heard from without any more time."""
+    with ThreadPoolExecutor(1) as pool, MemoryCluster() as cluster:
+        queue = cluster.queue("q")
+        queue.put("x")
+        queue.claim(visibility=10)
+        claim = pool.submit(queue.claim, timeout=60)
+        wait_until(lambda: cluster.sql("SELECT 1 FROM tauraft_queues_waiters").rows, "the worker waits")
+        cluster.advance(10)
+        assert claim.result(10).attempts == 2
+
+
+def test_warnings_about_puts_do_not_hide_a_dead_letter(caplog):
+    with MemoryCluster() as cluster:
+        for name in ("first", "second"):
+            queue = cluster.queue(name)
+            for number in range(MAX_MESSAGES if name == "first" else 1):
+                queue.put("x", id=str(number))
+                queue.claim().bury("broken")
+                queue.put("x", id=str(number))
+    assert "an item of queue 'second' was dead-lettered" in caplog.text
