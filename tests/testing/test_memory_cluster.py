@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -121,14 +120,22 @@ async def test_closing_with_hundreds_of_held_locks_does_not_hang() -> None:
 @pytest.mark.slow
 def test_an_item_whose_claim_expires_at_the_end_of_an_advance_reaches_a_waiting_worker():
     """The expiry coincides with a round of keepalives, and the worker must be heard from without any more time."""
-    with ThreadPoolExecutor(1) as pool, MemoryCluster() as cluster:
+    attempts = []
+
+    def work(queue):
+        with queue.claim(timeout=60) as job:
+            attempts.append(job.attempts)
+
+    with MemoryCluster() as cluster:
         queue = cluster.queue("q")
         queue.put("x")
         queue.claim(visibility=10)
-        claim = pool.submit(queue.claim, timeout=60)
+        worker = threading.Thread(target=work, args=(queue,), daemon=True)
+        worker.start()
         wait_until(lambda: cluster.sql("SELECT 1 FROM tauraft_queues_waiters").rows, "the worker waits")
         cluster.advance(10)
-        assert claim.result(10).attempts == 2
+        worker.join(10)
+        assert attempts == [2]
 
 
 def test_warnings_about_puts_do_not_hide_a_dead_letter(caplog):
