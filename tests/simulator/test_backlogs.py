@@ -74,8 +74,10 @@ def _small_entries(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _moving_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let time pass between any two readings, as on a real machine. A clock that stands still is never held back."""
-    read, passed_ns = SimulatedClock.monotonic_ns, itertools.count(step=10)
-    monkeypatch.setattr(SimulatedClock, "monotonic_ns", lambda clock: read(clock) + next(passed_ns))
+    passed_ns = itertools.count(step=10)
+    for name in ("monotonic_ns", "wall_ns"):
+        read = getattr(SimulatedClock, name)
+        monkeypatch.setattr(SimulatedClock, name, lambda clock, read=read: read(clock) + next(passed_ns))
 
 
 def play(story: Callable[[World, SimulatedClient], Awaitable[None]], level: int = levels.NEWEST) -> None:
@@ -132,6 +134,20 @@ def test_only_the_plugin_whose_timers_never_end_is_suspended(clock: str) -> None
         await client.submit(Crowd.set(3 * AT_ONCE, MILLISECOND_NS, clock, True))
         await call_for(client, Bystander, 12)
         assert suspended(world) == {Crowd.fsm_name}
+
+    play(story)
+
+
+@pytest.mark.slow
+def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
+    async def story(world: World, client: SimulatedClient) -> None:
+        await client.submit(Crowd.spread(12 * AT_ONCE, "wall"))
+        await client.submit(Bystander.set_for_later(AT_ONCE))
+        world.nodes[0].slow_disk(lambda: SYNC_S)
+        await client.submit(Bystander.set(AT_ONCE - 5, MILLISECOND_NS // 10, "wall", True))
+        await call_for(client, Bystander, 10)
+        assert 0 < len(machine_of(world)._fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
+        assert not suspended(world)
 
     play(story)
 

@@ -59,8 +59,8 @@ class Backlog:
     def _cause(self) -> str:
         """Return the plugin that has set most of the counted timers since the backlog began, or "" if it may drain."""
         new = self._new
-        if 2 * new.total() <= self._total:
-            return ""
+        if (self._total - new.total()) * AT_ONCE >= self._total:
+            return ""  # each entry fires a timer from before the backlog, and those will run out
         name = max(new, key=lambda owner: (new[owner], owner))
         if name == SYSTEM:
             return ""
