@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from tauraft.core.messages import Entry, EntryKind
+from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import Command
 from tauraft.fsm.codecs.payloads import decode_answer
 from tauraft.keys import Rank
@@ -47,7 +47,16 @@ from tauraft.util.names import SYSTEM
 from tauraft_primitives.kv.messages import Delete, Put
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues import messages as queues
-from tests.released import acme_orders, acme_seats, acme_stock, level_4_scenes, level_5_scenes, level_6_scenes
+from tests.released import (
+    acme_alarms,
+    acme_orders,
+    acme_seats,
+    acme_stock,
+    level_4_scenes,
+    level_5_scenes,
+    level_6_scenes,
+    level_7_scenes,
+)
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
@@ -56,19 +65,30 @@ NAMES = ("a", "b", "c/1", "c/2", "")
 # No command begins the hold-off of a restored cluster. In these logs, an entry with this proposer stands for that step.
 RESTORER = "restorer"
 NEW_LEADER = "new leader"  # These logs have no terms, so an entry with this proposer begins the next term.
-SCENES = {4: level_4_scenes.SCENES, 5: level_5_scenes.SCENES, 6: level_6_scenes.SCENES}
-PREPARATIONS = {6: level_6_scenes.PREPARATIONS}  # These scenes run just before the cluster reaches the level.
-SCRIPTED = (acme_stock.STOCK, acme_seats.SEATS)  # Only the scenes activate these plugins and send their commands.
+AFTER_SNAPSHOT = "after a snapshot"  # Before an entry with this proposer, the state is saved and loaded again.
+SCENES = {4: level_4_scenes.SCENES, 5: level_5_scenes.SCENES, 6: level_6_scenes.SCENES, 7: level_7_scenes.SCENES}
+# These scenes run at the end of the previous level, even in a release that goes no further.
+PREPARATIONS = {6: level_6_scenes.PREPARATIONS, 7: level_7_scenes.PREPARATIONS}
+OPENINGS = {
+    7: level_7_scenes.OPENINGS
+}  # These run first at the level, before random entries disturb what was prepared.
+# Only the scenes activate these plugins and send their commands.
+SCRIPTED = (acme_stock.STOCK, acme_seats.SEATS, acme_alarms.ALARMS)
 
 
 def new_machine() -> Machine:
-    return Machine(load_plugins([acme_orders, acme_stock, acme_seats, acme_seats.Seats3]))
+    return Machine(load_plugins([acme_orders, acme_stock, acme_seats, acme_seats.Seats3, acme_alarms.Alarms]))
 
 
 def apply(machine: Machine, data: bytes) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
     proposer = decode_batch(data).proposer
     if proposer == RESTORER:
         machine.hold_off(15 * SECOND_NS)
+    if proposer == AFTER_SNAPSHOT:
+        view = machine.freeze()
+        rows = [row for rows in view.slices(1_000) for row in rows]
+        view.close()
+        machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, rows)
     term = max(machine.applied_term, 1) + (proposer == NEW_LEADER)
     return machine.apply(Entry(machine.applied_index + 1, term, EntryKind.BATCH, data))
 
@@ -129,9 +149,9 @@ class Story:
         """Commit about ``count`` entries at each level."""
         self.propose(*(Activate(*one) for one in self.registry.supported() if one[0] not in SCRIPTED))
         for level in range(levels.OLDEST, levels.NEWEST + 1):
-            for scene in PREPARATIONS.get(level, ()):
-                scene(self)
             self.commit([self.system(Activate(SYSTEM, level, levels.DIGEST))])
+            for scene in OPENINGS.get(level, ()):
+                scene(self)
             self.run_random(count // 2)
             self.end_a_busy_session()
             self.rewrite_rows()
@@ -144,6 +164,8 @@ class Story:
             for scene in SCENES.get(level, ()):
                 scene(self)
             self.run_random(count // 2)
+            for scene in PREPARATIONS.get(level + 1, ()):
+                scene(self)
         self.commit([self.system(Retire(acme_orders.ORDERS))])
         self.run_random(50)
         level_6_scenes.retire_the_last_plugin(self)
@@ -266,6 +288,9 @@ class Story:
 
     def elect(self) -> None:
         self.commit([self.system(Tick())], NEW_LEADER)
+
+    def load_a_snapshot(self) -> None:
+        self.commit([self.system(Tick())], AFTER_SNAPSHOT)
 
     def open(self) -> int:
         self.propose(Open(b"scene %d" % len(self.entries), b"", 200 * SECOND_NS, "peer", "scene", 1, None))

@@ -33,6 +33,7 @@ ADDED = {
         "Report", "zookeeper-session-expired", "zookeeper-session-moved", "too early",
     },
     6: {"EndDeadSession", "MoveDeadline", "receipts"},
+    7: {"CatchUp"},
 }  # fmt: skip
 
 
