@@ -113,6 +113,7 @@ class Application:
         self.runs.clear()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._bid)
+            nursery.start_soon(self._keep_checking, ended_s)
             await self._world.wait_until(lambda: self._stage.machine.present_ns > (ended_s - SLACK_S) * SECOND_NS)
             for fault in faults:
                 await fault()
@@ -121,11 +122,16 @@ class Application:
             await self._world.wait_until(lambda: self._stage.machine.wall_ns > ended_s * SECOND_NS)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
-        for number, times in self.runs.items():
-            options, oldest_s = POLICIES[number % len(POLICIES)]
-            late_s = ended_s - min(times)
-            assert late_s <= oldest_s + SLACK_S, f"a run with {options} was {late_s:.0f} s late when the gap ended"
         check_plugins(self._stage)
+
+    async def _keep_checking(self, ended_s: float) -> None:
+        """Fail at the first late run, because a replay of the whole gap would take minutes."""
+        while True:
+            for number, times in self.runs.items():
+                options, oldest_s = POLICIES[number % len(POLICIES)]
+                late_s = ended_s - min(times)
+                assert late_s <= oldest_s + SLACK_S, f"a run with {options} was {late_s:.0f} s late when the gap ended"
+            await trio.sleep(0.05)
 
     async def _bid(self) -> None:
         while True:
