@@ -18,6 +18,7 @@ from tauraft import errors
 from tauraft.fsm import FSM, Query, answer_schema
 from tauraft.fsm.codecs.codec import message_schema
 from tauraft.fsm.codecs.payloads import encode_answer
+from tauraft.fsm.codecs.value_codec import ValueCodec
 from tauraft.fsm.declarations.attributes import declared_indexes
 from tauraft.fsm.declarations.compatibility import describe, describe_message
 from tauraft.fsm.history import KeepsHistory
@@ -124,6 +125,7 @@ class Observer:
         self.costs: list[int] = []
         self._tracer = tracer
         self._rows: dict[str, dict[Any, Any]] = {}
+        self._codecs: dict[str, tuple[ValueCodec, ValueCodec]] = {}  # of the keys and rows in ``_rows``
         self._outcomes: list[Outcome] = []
         self.player.on_outcome = self._outcomes.append
 
@@ -170,13 +172,17 @@ class Observer:
             if not (before or table.rows) or (table.owner == SYSTEM and table.name not in _TIMERS):
                 continue
             after = self._rows[table.name] = dict(dict.items(table.rows))
+            codecs = table.key_codec, table.row_codec
+            old_key_codec, old_row_codec = self._codecs.get(table.name, codecs)  # An upgrade may have changed both.
+            self._codecs[table.name] = codecs
             for key in [*(key for key in after if key not in before or before[key] is not after[key]),
                         *(key for key in before if key not in after)]:  # fmt: skip
                 stored = ascii(table.row_codec.pack(after[key])) if key in after else "deleted"
-                if key in before and stored == ascii(table.row_codec.pack(before[key])):
+                if key in before and stored == ascii(old_row_codec.pack(before[key])):
                     continue
                 if table.name not in _TIMERS:
-                    subject = f"the row {table.name}[{table.key_codec.pack(key)!a}]"
+                    key_codec = table.key_codec if key in after else old_key_codec
+                    subject = f"the row {table.name}[{key_codec.pack(key)!a}]"
                     yield subject, Note(stored, repr(after[key]) if key in after else stored)
                 elif (after.get(key) or before[key]).fsm == SYSTEM:
                     continue
@@ -218,4 +224,6 @@ def _plain(text: str) -> Note:
 
 def _error(data: bytes) -> Note:
     code, _, _, attributes = unpack_bytes(data)  # The text may be reworded.
-    return _plain(f"the error {code!a} {ascii(errors.data_of(attributes)).removeprefix('{}')}".strip())
+    stored = errors.data_of(attributes)
+    shown = {name: value for name, value in stored.items() if name != "is_refused"}
+    return Note(f"the error {code!a} {stored!a}", f"the error {code!a}" + (f" {shown!a}" if shown else ""))
