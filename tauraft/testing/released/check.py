@@ -16,6 +16,7 @@ from tauraft.testing.released.copy_process import CannotRun, earlier_versions, r
 from tauraft.testing.released.project import SCRIPT, Project
 from tauraft.testing.released.record import Damaged, Record
 from tauraft.testing.released.search import Different, Search, compare_declarations, compare_messages
+from tauraft.testing.released.secret_names import secrets_in
 from tauraft.testing.released.used_code import Untraceable, used_code
 from tauraft.testing.released.values import Literals
 
@@ -48,7 +49,7 @@ class Release:
             )
         raise _violation(
             f"{self._edited()}\nIf the edit changes what any command or query does, undo it, and make it in version "
-            f"{fsm.version + 1}. If it does not, {_RECORD}, and commit {self._path}. That run refuses the edit if it "
+            f"{fsm.version + 1}. Otherwise, {_RECORD}, and commit {self._path}. That run refuses the edit if it "
             f"finds a difference on generated steps, but it can miss one. {self._if_unreleased()}"
         )
 
@@ -86,11 +87,13 @@ class Release:
             draft.replace(self._path)
         finally:
             draft.unlink(missing_ok=True)
+        names = ", ".join(dict.fromkeys(name for name, _ in secrets_in(self._now)))
+        warning = f". The file has the value of {names}; do not commit it if that is a secret" if names else ""
         if self._old is None:
-            return f"recorded {self._what} in {self._path}; commit that file"
+            return f"recorded {self._what} in {self._path.absolute()}; commit that file{warning}"
         return (
-            f"accepted an edit of {self._what}; review and commit {self._path}. Generated steps showed no difference, "
-            "but they can miss one"
+            f"accepted an edit of {self._what}; review and commit {self._path.absolute()}. Generated steps showed no "
+            f"difference, but they can miss one{warning}"
         )
 
     def _read(self) -> Record | None:
@@ -172,7 +175,11 @@ class Release:
     def _edited(self) -> str:
         more = len(self._diff) - MAX_DIFF_LINES
         lines = [*self._diff[:MAX_DIFF_LINES], *([f"... and {more} more lines"] if more > 0 else [])]
-        return "\n  ".join([f"{self._what} was edited after its release:", *lines])
+        text = "\n  ".join([f"{self._what} was edited after its release:", *lines])
+        assert self._old is not None
+        for _, value in set(secrets_in(self._now)).difference(secrets_in(self._old)):  # CI may publish the message.
+            text = text.replace(repr(value), "<hidden>")
+        return text
 
     def _if_unreleased(self) -> str:
         return f"If no cluster runs this version yet, delete {self._path} and record it again."

@@ -11,8 +11,9 @@ import ast
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from tauraft.testing.released.aliases import Aliases, Change
 from tauraft.testing.released.modules import Hop, Module, Modules, header_of
-from tauraft.testing.released.references import Path, Scope, chain, last_name, parameters_of, scope_of
+from tauraft.testing.released.references import Scope, last_name, parameters_of, scope_of, updated_keys
 
 _MUTATORS: Final = frozenset(
     {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "register", "remove", "setdefault"}
@@ -40,18 +41,17 @@ class Effects:
     def _changes(self, module: Module, nodes: Iterable[ast.AST], function: ast.FunctionDef | None) -> Iterator[Hop]:
         scope: Scope = scope_of(function) if function else {}
         parameters = [one.arg for one in parameters_of(function)] if function else []
+        nodes = list(nodes)
+        aliases = Aliases(self._modules, module, nodes, scope)
 
         def changed(node: ast.expr, *, is_registration: bool = False) -> Iterator[Hop]:
-            name, path = _subject(node)
-            if name in parameters:
+            change = Change.of(node)
+            if any(one.name in parameters for one in aliases.local(change)):
                 yield _PARAMETER
-            elif name and scope.get(name) is None:
-                for hop in self._modules.follow(module, name, path):
-                    if hop.via is None and hop.name and (is_registration or self._modules.get(hop.module)):
-                        yield hop
+            yield from (hop for hop in aliases.hops(change) if is_registration or self._modules.get(hop.module))
 
         def called(callee: ast.expr, arguments: list[ast.expr], methods: tuple[str, ...]) -> Iterator[Hop]:
-            name, path = _subject(callee)
+            name, path, _ = Change.of(callee)
             if not name or scope.get(name) is not None:
                 return
             for home, definition, rest in self._modules.definitions(module, name, path):
@@ -71,8 +71,13 @@ class Effects:
                     yield from changed(node)
                 case ast.Name(name, ast.Store()) if scope.get(name, ()) is None:
                     yield Hop(module.name, name, ())
-                case ast.Expr(ast.Call(ast.Attribute(receiver, method))) if method not in _LOGGING:
-                    yield from changed(receiver)
+                case ast.AugAssign(ast.Name(name), value=operand):
+                    hops = changed(ast.Name(name, ast.Load()))
+                    yield from (hop for hop in hops if aliases.changes_in_place(hop, operand))
+                case ast.Expr(ast.Call(ast.Attribute(receiver, method)) as call) if method not in _LOGGING:
+                    keys = updated_keys(call)
+                    for hop in changed(receiver):
+                        yield from [hop._replace(path=(key,)) for key in keys if aliases.is_dict(hop)] or [hop]
                 case ast.Call(callee, arguments, keywords):
                     arguments = [*arguments, *(one.value for one in keywords)]
                     if isinstance(callee, ast.Attribute) and callee.attr in _MUTATORS:
@@ -94,14 +99,6 @@ class Effects:
             nodes = (node for statement in function.body for node in ast.walk(statement))
             self._by_function[function] = list(dict.fromkeys(self._changes(module, nodes, function)))
         return self._by_function.get(function, [])
-
-
-def _subject(node: ast.expr) -> tuple[str, Path]:
-    """Return the name and the path with which an expression begins. For ``a.b[c].d``, that is ``a`` and ``("b",)``."""
-    root, path = chain(node)
-    if isinstance(root, ast.Subscript):
-        return _subject(root.value)
-    return (root.id if isinstance(root, ast.Name) else ""), path
 
 
 def _run_at_once(nodes: list[ast.AST]) -> Iterator[ast.AST]:

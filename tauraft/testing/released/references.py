@@ -53,6 +53,19 @@ def last_name(node: ast.expr) -> str:
     return ""
 
 
+def updated_keys(call: ast.Call) -> list[Key]:
+    """Return the keys of a call such as ``x.update(a=1)`` or ``x.update({"a": 1})``, if all of them are written out."""
+    keys: list[object] = [one.arg for one in call.keywords]
+    for argument in call.args:
+        keys += [_literal(key) for key in argument.keys] if isinstance(argument, ast.Dict) else [None]
+    found = [Key(key) for key in keys if isinstance(key, str)]
+    return found if getattr(call.func, "attr", "") == "update" and len(found) == len(keys) else []
+
+
+def _literal(node: ast.expr | None) -> object:
+    return node.value if isinstance(node, ast.Constant) else None
+
+
 def bound_by(node: ast.Import | ast.ImportFrom, alias: ast.alias) -> str:
     return alias.asname or (alias.name.partition(".")[0] if isinstance(node, ast.Import) else alias.name)
 
@@ -196,6 +209,9 @@ class References(ast.NodeVisitor):
                 del rest[:2]
             case ast.Attribute(attr="get"), [ast.Constant(str() as key), *_]:
                 self._read(node.func, (Key(key),))
+            case _ if keys := updated_keys(node):
+                for updated in keys:
+                    self._read(node.func, (updated,))
             case ast.Name("globals" | "eval"), _:
                 self.reflects = True
                 self.names.append(("*", ()))

@@ -146,7 +146,7 @@ class _Selector:
                 self._pass_on(module)
 
     def _note_access(self, place: Place, path: Path) -> None:
-        is_lookup = len(path) > 1 and path[-2] == "get" and isinstance(path[-1], Key)
+        is_lookup = len(path) > 1 and path[-2] in ("get", "update") and isinstance(path[-1], Key)
         steps = (*path[:-2], path[-1]) if is_lookup else path
         for length in range(len(steps) + 1):
             self._happen(("part", *place, steps[:length]))

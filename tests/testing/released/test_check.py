@@ -14,6 +14,7 @@ import pytest
 
 from tauraft.testing import FSMViolation, Scenario, check_fsm, fsm_check
 from tauraft.testing.released import check, observer, search
+from tests.docs.recipes import recipe_text
 from tests.testing.released.projects import files_in, importable
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
@@ -185,7 +186,7 @@ def test_a_refactor_and_new_fields_are_accepted(author: Author, capsys: pytest.C
         ('b"paid"', 'b"done"', "The row tauraft.queues/"),
         ("context.run(Enqueue", "(Enqueue", "The row tauraft.queues/"),
         ("row: row.cents", "row: -row.cents", "The row acme.ledger/accounts.by_cents"),
-        ('"no-name"', '"nameless"', "now:      the error 'nameless'"),
+        ('"no-name"', '"nameless"', "now:      the error 'nameless'\n"),
         ("most=500", "most=400", "is no longer valid"),
         ("most=500", "most=600", "the message is invalid"),
         ("def count(", "def size(", "the message count is gone"),
@@ -224,6 +225,65 @@ def test_an_edited_migration_is_refused(author: Author) -> None:
     author.file.unlink()
     author.check(name="Ledger2", records=True, then=lambda module: {"upgrade_from": module.Ledger})
     assert "upgrades to version 2" in author.refusal("[name] = 7", "[name] = 8", name="Ledger2", records=True)
+
+
+@pytest.mark.parametrize("key", ["int", "tuple[int, int]"])
+def test_the_manuals_new_row_type_is_recorded_and_compared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    file, page = make_author(tmp_path, monkeypatch).file, "plugins/plugin-versions.md"
+    monkeypatch.setenv("TAURAFT_RECORD", "1")
+    second = recipe_text(page, "def split_authors").partition("with SimulatedCluster")[0]
+    if key != "int":
+        second = second.replace("int, Book]", f"{key}, Book]").replace("return id,", "return (id, 0),")
+        second = second.replace("books[id]", "books[id, 0]").replace("tuple(id for", "tuple(id[0] for")
+
+    def record(text: str) -> None:
+        with importable(tmp_path, {"library_v1.py": recipe_text(page, "class LibraryV1"), "library.py": text}):
+            module = importlib.import_module("library")
+            check_fsm(module.Library, upgrade_from=module.LibraryV1, released=file, examples=1, unreached="ignore")
+
+    record(second)
+    record(second.replace("for id, book in", "for id, _ in"))
+    with pytest.raises(FSMViolation, match="upgrades to version 2"):
+        record(second.replace("book.isbn)\n\n    @applies", "None)\n\n    @applies"))
+
+
+def test_the_manuals_test_writes_beside_itself_and_notices_a_text_that_crashes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_author(tmp_path, monkeypatch)
+    page = "plugins/plugin-versions.md"
+    test = recipe_text(page, "def test_kiosk").replace('.txt")', '.txt", examples=5)')
+    refusal = 'if id not in self.totals and count % 2:\n            raise Refused("odd", "no")\n        '
+    line = "self.totals[id] = count * 10"
+    kiosk = "from tauraft import Refused\n" + recipe_text(page, "class KioskV2").replace(line, refusal + line)
+
+    def run(text: str, records: str) -> None:
+        monkeypatch.setenv("TAURAFT_RECORD", records)
+        with importable(tmp_path, {"acme_kiosk.py": text, "kiosk_test.py": test}):
+            importlib.import_module("kiosk_test").test_kiosk()
+
+    run(kiosk, "1")
+    assert sorted(one.name for one in tmp_path.glob("*.txt")) == ["kiosk-1.txt", "kiosk-2.txt"]
+    with pytest.raises(AssertionError) as raised:
+        run(kiosk.replace('"no"', 'f"{self.totals[id]}"'), "")
+    assert not isinstance(raised.value, FSMViolation)
+
+
+def test_a_secret_is_hidden_in_a_diff_and_named_when_it_is_recorded(
+    author: Author, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    edit = "FEE = 3", 'CONFIG = {"fee": 3, "db_password": "sesame", "max_tokens": 5}\nFEE = CONFIG["FEE".lower()]'
+    message = author.refusal(*edit)
+    assert "'db_password': <hidden>" in message and "sesame" not in message
+    monkeypatch.chdir(author.file.parent)
+    author.file = Path("new.txt")
+    author.check(*edit, records=True)
+    assert (
+        f"in {Path.cwd() / 'new.txt'}; commit that file. The file has the value of db_password;"
+        in capsys.readouterr().err
+    )
 
 
 def test_a_damaged_file_is_kept(author: Author) -> None:

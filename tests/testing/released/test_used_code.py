@@ -101,6 +101,19 @@ PROJECTS = {
         CONFIG["token"] = "SECRET"
         CONFIG["tax"] = 2
         """),
+    "an update with literal keys": returning('CONFIG["fee"], CONFIG["tax"]', """
+        CONFIG = {"fee": 1, "tax": 2, "key": "SECRET"}
+        CONFIG.update(fee=111)
+        CONFIG.update({"tax": 3})
+        CONFIG.update(key="SECRET")
+        """),
+    "an update of another object": returning("config.fee", """
+        class Config:
+            KEY = "SECRET"
+            def update(self, fee): self.fee = fee
+        config = Config()
+        config.update(fee=111)
+        """),
     "a dict of dicts": returning('CONFIG["shop"]["fee"]', 'CONFIG = {"shop": {"fee": 111, "key": "SECRET"}}'),
     "a namespace": returning("C.fee", 'from types import SimpleNamespace\nC = SimpleNamespace(fee=111, key="SECRET")'),
     "a dict with a computed key": returning('FEES["a" * 2]', 'FEES = dict(aa=111)\nKEYS = {"aa": "SECRET"}'),
@@ -288,6 +301,57 @@ def test_only_a_change_of_used_code_is_an_edit(tmp_path: Path, old: str, new: st
     released = record_of(tmp_path / "old", files_in(RELEASED))
     edited = record_of(tmp_path / "new", {"app/__init__.py": "", "app/fsm.py": RELEASED.replace(old, new)})
     assert bool(released.diff(edited)) is is_edit
+
+
+SHARED = """
+import copy
+FEE, NAMES, RATES = 1, ["a"], {"late": {"cents": 5}, "other": {}}
+class Limits:
+    sizes = [1]
+"""
+
+
+@pytest.mark.parametrize(
+    "added",
+    [
+        "NEW = NAMES; NEW.append('b')",
+        "NEW: list = NAMES; NEWER = NEW; NEWER[0] = 'b'",
+        "NEW = NAMES; NEW += ['b']",
+        "NEW = RATES; NEW |= {'late': 6}",
+        "NEW = RATES; NEW.update(late=6)",
+        "NEW = RATES['late']; NEW['cents'] = 6",
+        "NEW = RATES['late']; NEW |= {'cents': 6}",
+        "NEW = RATES.copy(); NEW['late']['cents'] = 6",
+        "NEW = copy.copy(RATES); NEW['late'].clear()",
+        "NEW = {**RATES}; del NEW['late']['cents']",
+        "class New:\n    names = NAMES\n    names += ['b']",
+        "class New:\n    names = NAMES\nNew.names.append('b')",
+        "class New(Limits): pass\nNew.sizes.append(2)",
+        "def setup():\n    names = NAMES\n    names.append('b')\nsetup()",
+        "def fill(given):\n    names = given\n    names.append('b')\nfill(NAMES)",
+        "def fill(given): given += ['b']\nfill(NAMES)",
+        "def fill(given): given.update(late=6)\nfill(RATES)",
+        # The remaining ones leave the used objects as they are.
+        "NEW = FEE; NEW += 1",
+        "def more(fee): fee += 1\nmore(FEE)",
+        "NEW = NAMES; NEW = NEW + ['b']",
+        "NEW = NAMES[:]; NEW += ['b']",
+        "NEW = list(NAMES); NEW.append('b')",
+        "NEW = RATES.copy(); NEW['late'] = 6",
+        "NEW = RATES; NEW['unused'] = 6",
+        "NEW = RATES['other']; NEW['cents'] = 6",
+        "NEW = copy.deepcopy(RATES); NEW['late']['cents'] = 6",
+        "class New(Limits): pass\nNew.sizes = [2]",
+        "class New(Limits):\n    sizes = []\nNew.sizes.append(2)",
+        "A = []; B = A; A = B; A.append(1)",
+    ],
+)
+def test_a_change_through_an_alias_is_an_edit_if_it_reaches_a_used_object(tmp_path: Path, added: str) -> None:
+    old, new = (returning("FEE, NAMES, RATES['late'], Limits.sizes", text) for text in (SHARED, SHARED + added))
+    released, edited = record_of(tmp_path / "old", old), record_of(tmp_path / "new", new)
+    result = result_of(tmp_path / "new", new)
+    assert bool(released.diff(edited)) is (result != result_of(tmp_path / "old", old))
+    assert result_of(tmp_path / "copy", dict(edited.files)) == result
 
 
 def test_an_installed_plugin_includes_its_own_distribution_and_no_other(tmp_path: Path) -> None:
