@@ -99,7 +99,7 @@ async def test_a_failed_callback_frees_its_variables(host, work):
 @on_both_backends
 async def test_a_thread_that_fails_after_its_run_was_cancelled_frees_its_variables(host, work, monkeypatch):
     started, abandoned = threading.Event(), threading.Event()
-    monkeypatch.setattr("tauraft_primitives.cron.attempt.logger.warning", lambda *has_stopped: abandoned.set())
+    monkeypatch.setattr("tauraft_primitives.cron.failure_log.FailureLog.failed", lambda *has_stopped: abandoned.set())
 
     def job(tick):
         started.set()

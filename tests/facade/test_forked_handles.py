@@ -51,6 +51,7 @@ MAKERS = {
     "as_of", "background", "barrier", "counter", "cron", "cyclic_barrier", "double_barrier", "election", "fenced", "gate", "group", "ids", "latch",
     "leadership", "lock", "lock_all", "once", "partitioner", "queue", "raft_leadership", "rate_limit", "rwlock", "semaphore",
     "close", "start", "submit_soon", "tenure", "place",
+    "application_phase",  # ``cron`` reads it
 }  # fmt: skip
 
 

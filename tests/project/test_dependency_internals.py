@@ -22,6 +22,7 @@ from tauraft.engine.engine import Engine, SystemClock
 from tauraft.engine.fast_path import fast_path_here
 from tauraft.fsm.tables import uncollected
 from tauraft.testing import AsyncMemoryCluster, SimulatedCluster, running_code
+from tauraft.util.stacks import stack_of_coroutine
 from tests.project.fresh_process import in_fresh_process
 
 pytestmark = pytest.mark.dependency_internals
@@ -80,7 +81,7 @@ async def test_a_wait_for_an_event_a_semaphore_or_a_channel_of_trio_is_told_from
         for name, wait in waits.items():
             nursery.start_soon(wait, name=name)
         await trio.testing.wait_all_tasks_blocked()
-        stacks = {task.name: [frame for frame, _ in task.iter_await_frames()] for task in nursery.child_tasks}
+        stacks = {task.name: stack_of_coroutine(task.coro) for task in nursery.child_tasks}
         others = [name for name, stack in stacks.items() if not running_code._waits_for_the_test(stack)]
         nursery.cancel_scope.cancel()
     assert others == ["sleep"]
