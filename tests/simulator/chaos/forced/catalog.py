@@ -109,6 +109,7 @@ _PLANS: Final = (
         ),
         plugins=(gaps.Auctions,),
     ),
+    ForcedPlan("backlog", _PLAIN, (gaps.overload_cron_beside_a_plugin,), plugins=(gaps.Auctions,)),
     ForcedPlan("broken-locks", replace(_PLAIN, first_release=1), (holds.break_locks_around_an_upgrade,)),
     ForcedPlan(
         "renewals",

@@ -8,8 +8,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
+from itertools import permutations
 from random import Random
 from typing import Any, Final
+from unittest.mock import patch
 
 import trio
 
@@ -18,6 +21,7 @@ from tauraft.facade.cluster import AsyncClient
 from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.clock import WALL_BOUND_NS
+from tauraft.server.replica.proposing import proposer
 from tauraft.server.state_machine import AT_ONCE
 from tauraft.simulator.world import World
 from tauraft_primitives.cron.handle import AsyncTick
@@ -221,3 +225,27 @@ async def cross_a_gap_during_a_failover(stage: Stage) -> None:
         await cluster.submit(Auctions.open(MANY, MANY, False))
         fault = random.choice((stage.nemesis._kill_leader, stage.nemesis._transfer, stage.nemesis._kill_all))
         await application.cross(random.choice(GAPS), _length_s(random), fault)
+
+
+@forces("present logged after a gap")
+@without_workload
+async def overload_cron_beside_a_plugin(stage: Stage) -> None:
+    """Give cron more ticks than slow links let it fire, until it gives up its backlog. Nobody may be suspended."""
+    names = [str(number) for number in range(4 * MANY)]
+    async with stage.program() as (_, cluster):
+        await cluster.submit(Auctions.open(0, MANY, True))
+        for name in names:
+            await cluster.schedules.put(name, "@every 1s", function="undeclared", start=_soon(stage.world))
+        for one, other in permutations(stage.world.nodes, 2):
+            stage.world.network.link(one.peer_id, other.peer_id).delay_s = 0.25, 0.25
+        with patch.object(proposer, "MOST_AT_ONCE", AT_ONCE):
+            for _ in range(20):
+                await trio.sleep(1)
+                check_plugins(stage)
+        stage.world.calm_links()
+        for name in names:
+            await cluster.schedules.delete(name)
+
+
+def _soon(world: World) -> datetime:
+    return datetime.fromtimestamp(world.nodes[0].clock.wall_ns() // SECOND_NS + 3, UTC)
