@@ -40,6 +40,7 @@ ONE_DAY: Final = timedelta(days=1)
 ONE_HOUR: Final = timedelta(hours=1)
 MIDNIGHT: Final = time()
 FIRST_WINDOW_US: Final = 120 * SECOND_US
+FEW_TICKS: Final = 4
 
 
 def next_tick(schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat: Repeat = "first") -> int | None:
@@ -69,6 +70,10 @@ def latest_tick(
         if start == low_us:
             return None
         window *= 4
+    for _ in range(FEW_TICKS):  # the window usually has only a few, and a binary search takes about 30 steps
+        if (later := first_after(tick)) is None:
+            return tick
+        tick = later
     beyond = high_us  # the upper bound of the binary search
     while tick < beyond:
         middle = (tick + beyond) // 2
@@ -116,6 +121,9 @@ class _Search:
     def _days(self, first: date) -> Iterator[date]:
         calendar = self._calendar
         year, month, start = first.year, first.month, first.day
+        if month in calendar.months and self._is_on(start, *monthrange(year, month)):
+            yield first  # most searches end here, without the month's other days
+            start += 1
         for _ in range(HORIZON_YEARS * 12 + 1):
             if month in calendar.months:
                 # A month's matching days depend only on its first weekday and its length, which gives 28 cases. With
