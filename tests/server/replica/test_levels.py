@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tauraft.core import Member, MembershipChange, Step, StepKind
+from tauraft.protocol.system import Announce
 from tauraft.server.administration import report
 from tauraft.server.state_machine import levels
 from tests.server.replica.cluster import Cluster, Node
@@ -64,7 +65,10 @@ def test_a_leader_does_not_raise_the_level_that_its_previous_process_announced()
     assert levels.newest_of(node.replica.machine.system.replicas["a"].supported) == levels.NEWEST
     node.max_level = 1
     restart(node)
+    commands = node.replica.upkeep.commands  # this process has not yet replaced that announcement
+    node.replica.upkeep.commands = lambda: [command for command in commands() if type(command) is not Announce]
     cluster.tick(40)
+    assert levels.newest_of(node.replica.machine.system.replicas["a"].supported) == levels.NEWEST
     assert node.replica.is_leader and levels_of(cluster) == {1}
 
 
