@@ -13,6 +13,7 @@ import trio
 from tauraft.core import Entry
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.applying import Applying
+from tauraft.server.replica.clock import ClusterClock
 from tauraft.server.state_machine import Machine, levels
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.cron import messages as cron
@@ -100,7 +101,8 @@ def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap) -> None:
     play(story)
 
 
-def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -> None:
+@pytest.mark.parametrize("hears_clocks", [True, False])
+def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers(hears_clocks: bool) -> None:
     async def story(site: Site) -> None:
         site.world.snapshot_commands = 100_000
         await gaps.stop(site.world, 0)
@@ -111,11 +113,13 @@ def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -
         def apply_later(applying: Applying, entries: Sequence[Entry]) -> None:
             withheld.setdefault(applying, []).extend(entries)
 
-        with patch.object(Applying, "apply", apply_later):
+        confirmed = ClusterClock.confirmed if hears_clocks else lambda *_: None
+        with patch.object(Applying, "apply", apply_later), patch.object(ClusterClock, "confirmed", confirmed):
             await gaps.stop(site.world, WEEKEND_S)
             leader = await site.world.wait_for_leader()
             leader.replica.proposer.propose_first(leader.replica.upkeep.announcement())
             await trio.sleep(1)
+            assert not leader.replica.proposer._decoded
         for applying, entries in withheld.items():
             apply(applying, entries)
         await site.until_catching_up()

@@ -80,9 +80,9 @@ class TimerRepairs:
 
     def _find_suspects(self) -> list[str]:
         """Name the plugins that have run and have timers. One digest covers all timers, so nothing more is known."""
-        receipts, places = self._machine.receipts, self._machine.system.timer_places
+        receipts = self._machine.receipts
         ran = receipts.have_run or {fsm.fsm_name for fsm in receipts.third_party}
-        with_timers = {name for name in ran if next(iter(places.under(name)), None) is not None}
+        with_timers = {name for name in ran if self._machine.timers.count_of(name)}
         return sorted(with_timers or ran) or ["a plugin"]
 
     def _shortest_delay_ns(self) -> int:

@@ -42,8 +42,8 @@ class Present:
         """The number of the last timer that was set before the catch-up. Read this only during one."""
         return self._system.timer_places[_OF_BUNDLED].order
 
-    def seen_by(self, fsm: str, wall_ns: int) -> int:
-        """Return the wall time for the commands and queries of ``fsm``, if the entries' time is ``wall_ns``."""
+    def seen_by(self, fsm: str, wall_ns: int, *, is_timer: bool = False) -> int:
+        """Return the wall time for a command, query or timer of ``fsm``, if the entries' time is ``wall_ns``."""
         if _OF_BUNDLED not in self._system.timer_places.rows:
             return wall_ns
-        return max(wall_ns, self.of(BUNDLED if is_bundled(fsm) else THIRD_PARTY))
+        return max(wall_ns, self.of(BUNDLED if is_bundled(fsm) else THIRD_PARTY), self.of(fsm) if is_timer else 0)

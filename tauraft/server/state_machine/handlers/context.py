@@ -19,7 +19,6 @@ from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.fsm.declarations.misuse import missing_call
 from tauraft.fsm.wording import worded
 from tauraft.server.state_machine import levels
-from tauraft.server.state_machine.present import BUNDLED
 from tauraft.server.state_machine.timers import END
 from tauraft.util.names import SYSTEM, is_bundled
 
@@ -68,10 +67,7 @@ class CommandContext:
 
     @property
     def wall_ns(self) -> int:
-        present, wall_ns = self._machine.present, self._machine.wall_ns
-        if not present.of(BUNDLED):
-            return wall_ns
-        return max(present.seen_by(self.fsm, wall_ns), present.of(self.fsm) if self.session is None else 0)
+        return self._machine.present.seen_by(self.fsm, self._machine.wall_ns, is_timer=self.session is None)
 
     @property
     def wall_time(self) -> datetime:

@@ -29,6 +29,7 @@ from tests.simulator.chaos.forced.script import Stage, forces, without_workload
 
 HOUR_S: Final = 3_600
 PERIOD_S: Final = 600
+CATCH_UP_S: Final = 60
 MANY: Final = AT_ONCE + 20
 SLACK_S: Final = WALL_BOUND_NS / SECOND_NS
 # The options of the schedules, each with the age beyond which a missed tick must not run.
@@ -121,8 +122,8 @@ class Application:
             await self._world.wait_until(lambda: self._stage.machine.present_ns > (ended_s - SLACK_S) * SECOND_NS)
             for fault in faults:
                 await fault()
-            due = [number for number in range(self._count) if POLICIES[number % len(POLICIES)][1] >= PERIOD_S]
-            await self._world.wait_until(lambda: all(number in self.runs for number in due), 60)
+            due = [number for number in range(self._count) if _must_run(number, ended_s)]
+            await self._world.wait_until(lambda: all(number in self.runs for number in due), CATCH_UP_S)
             await self._world.wait_until(lambda: self._stage.machine.wall_ns > ended_s * SECOND_NS)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
@@ -142,6 +143,14 @@ class Application:
             with suppress(TauraftError):
                 await self.cluster.submit(Auctions.bid())
             await trio.sleep(0.003 if self._stage.machine.wall_ns < (self.real_s - PERIOD_S) * SECOND_NS else 0.5)
+
+
+def _must_run(number: int, ended_s: float) -> bool:
+    """Return whether a schedule has a run that stays within its grace during the catch-up after ``ended_s``."""
+    options, oldest_s = POLICIES[number % len(POLICIES)]
+    if options.get("misfire") == "earliest":  # the grace of the run that it chooses ends with the current period
+        return -ended_s % PERIOD_S > CATCH_UP_S
+    return oldest_s >= PERIOD_S
 
 
 def check_plugins(stage: Stage) -> None:
