@@ -36,7 +36,7 @@ def stack_of_thread(ident: int) -> list[Call]:
     """Return the calls of the thread with this identifier, innermost first. A thread that has ended has none."""
     calls = []
     with _collector_paused():
-        frame = sys._current_frames().get(ident)
+        frame = sys._current_frames().get(ident)  # noqa: TID251 - the collector is paused
         while frame is not None:
             calls.append(_call_of(frame))
             frame = frame.f_back

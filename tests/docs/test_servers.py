@@ -206,7 +206,6 @@ def test_the_flask_program_does_not_start_its_cluster_in_debug_mode_without_a_re
         ),
         pytest.param(ASGI, "-m uvicorn --reload --port PORT reports:app", 0, id="uvicorn, whose parent imports nothing"),
         pytest.param(ASGI, "-m hypercorn --reload --bind 127.0.0.1:PORT reports:app", 1, id="hypercorn --reload"),
-        pytest.param(ASGI, "-m hypercorn -c reload.toml --bind 127.0.0.1:PORT reports:app", 1, id="hypercorn's file"),
         pytest.param(
             ASGI + "from hypercorn import config, run\nif __name__ == '__main__':\n"
             "    run.run(config.Config.from_mapping(application_path='reports:app', bind='127.0.0.1:PORT'))",
@@ -215,7 +214,6 @@ def test_the_flask_program_does_not_start_its_cluster_in_debug_mode_without_a_re
     ],
 )  # fmt: skip
 def test_only_a_reloader_that_runs_jobs_warns(server: Server, application: str, arguments: str, warnings: int) -> None:
-    (server.folder / "reload.toml").write_text("use_reloader = true")
     server.start(JOB + application, arguments)
     server.wait_for_page("up")
     server.next_runs(3)

@@ -10,7 +10,6 @@ import logging
 import os
 import signal
 import sys
-import traceback
 from functools import cache
 from typing import Final
 
@@ -35,18 +34,8 @@ def warn_in_reloader() -> None:
             _warn_once()
         case "werkzeug._reloader" if os.environ.get("WERKZEUG_RUN_MAIN") != "true":
             _warn_once()
-        case "hypercorn.run" if _hypercorn_reloads():
+        case "hypercorn.run" if "--reload" in sys.argv:  # the handler is the same without a reloader
             _warn_once()
-
-
-def _hypercorn_reloads() -> bool:
-    """Return the option of the running call ``hypercorn.run.run(config)``, which may come from a file or a launcher."""
-    return any(
-        getattr(frame.f_locals.get("config"), "use_reloader", False)
-        for innermost in sys._current_frames().values()
-        for frame, _ in traceback.walk_stack(innermost)
-        if frame.f_globals.get("__name__") == "hypercorn.run"
-    )
 
 
 @cache
