@@ -277,7 +277,10 @@ class AsyncPrimitives(AsyncWith):
     def _around(self: Any, application: Callable[[], Any]) -> Any:
         """Return a context manager that runs this object around ``application()``. Only Starlette's lifespan uses it."""
         from tauraft.facade.lifespan import around
+        from tauraft_primitives.cron.handle import AsyncCron
 
+        # Otherwise the startup's first job would start cron, and a failure of that declaration would be final.
+        self.background(AsyncCron)
         return around(self, application)
 
     # ---- building blocks for handles ----

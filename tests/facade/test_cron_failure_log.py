@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import gc
 import logging
+import queue
 import weakref
 
 import anyio
 import pytest
 
+import tauraft
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_primitives.cron import failure_log
 from tauraft_primitives.cron.failure_log import BRIEF_AT_FIRST, BRIEF_EVERY_S, TRACEBACK_EVERY_S, FailureLog
@@ -162,4 +164,14 @@ def test_a_failure_after_the_close_is_logged_whole(caplog):
         log = FailureLog(cluster)
         fail(log, OSError())
     fail(log, OSError())
+    assert caplog.text.count(HEADER) == 2
+
+
+def test_each_start_of_a_cluster_object_logs_its_first_traceback(caplog):
+    cluster, heard = tauraft.Cluster("/raft/shop", storage="memory", expect=1), queue.SimpleQueue()
+    cluster.cron("@yearly", name="sync", on_failure=heard.put)(query)
+    for _ in range(2):
+        with cluster:
+            cluster.schedules.trigger("sync")
+            heard.get(timeout=30)
     assert caplog.text.count(HEADER) == 2
