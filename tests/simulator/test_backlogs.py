@@ -60,6 +60,17 @@ def make_plugin(name: str) -> Any:
             if repeats:
                 start(context, Bells, number, every_ns, clock, repeats)
 
+        @applies
+        def meter(self, context: Context, count: int, at_ns: int) -> None:
+            for number in range(count):
+                context.schedule(str(number), at_ns + number, Bells.bill(number, at_ns + number), clock="wall")
+
+        @applies
+        def bill(self, context: Context, number: int, at_ns: int) -> None:
+            """Set the next timer for an hour after this one's own deadline."""
+            at_ns += gaps.HOUR_S * SECOND_NS
+            context.schedule(str(number), at_ns, Bells.bill(number, at_ns), clock="wall")
+
     return Bells
 
 
@@ -148,6 +159,20 @@ def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
         await call_for(client, Bystander, 10)
         assert 0 < len(machine_of(world)._fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
         assert not suspended(world)
+
+    play(story)
+
+
+@pytest.mark.slow
+def test_a_plugin_that_replays_a_gap_is_suspended_only_after_its_callers_have_timed_out() -> None:
+    async def story(world: World, client: SimulatedClient) -> None:
+        await client.submit(Crowd.meter(2 * AT_ONCE, world.nodes[0].clock.wall_ns() + 60 * SECOND_NS))
+        world.nodes[0].slow_disk(lambda: SYNC_S)
+        await gaps.step(world, 1_000 * gaps.HOUR_S)
+        await trio.sleep(14)
+        assert not suspended(world)
+        await trio.sleep(10)
+        assert suspended(world) == {Crowd.fsm_name}
 
     play(story)
 
