@@ -88,6 +88,32 @@ def test_a_member_whose_timers_differ_keeps_its_locks_and_pauses_only_for_long_d
         assert machine.generation - before in copies
 
 
+def test_a_member_stops_pausing_once_a_wrong_timer_has_changed_its_rows():
+    def leases_with(fee):
+        class Leases(FSM, name="acme.leases"):
+            fees: Table[int, int]
+
+            @applies
+            def take(self, context: Context, number: int, seconds: int) -> None:
+                context.schedule(str(number), timedelta(seconds=seconds), Leases.expire(number, fee))
+
+            @applies
+            def expire(self, context: Context, number: int, fee: int) -> None:
+                self.fees[number] = fee
+
+        return Leases
+
+    leases = leases_with(1)
+    with SimulatedCluster(plugins=[leases], seed=1) as cluster:
+        leader, (follower, _) = roles_in(cluster)
+        cluster.upgrade([leases_with(5)], replicas=[follower])
+        client = cluster.client(leader)
+        for second in range(55):
+            client.submit(leases.take(second, 15 if second in (7, 32) else 3_600))
+            cluster.advance(1)
+        assert not cluster.world.nodes[leader].replica.machine.system.manifest[leases.fsm_name].suspended
+
+
 def test_the_plugin_whose_timers_differ_is_named_once_in_the_log_and_in_the_status(caplog):
     class Notes(FSM, name="acme.notes"):
         notes: Table[str, bool]
