@@ -390,7 +390,7 @@ class ApplicationWork(_ApplicationWork, BackgroundWork):
       runs. Only an async cluster object can have such a lifespan.
     - ``"up"``, while the application serves.
     - ``"draining"``, while a lifespan, or a SIGTERM that tauraft handles, waits for the work in progress.
-    - ``"shutdown"``, from the application's shutdown code or the close on, until the cluster object has started again.
+    - ``"shutdown"``, from the application's shutdown code on, or after ``on_closing``, until the next start.
 
     Any phase but the last can be skipped.
     """
