@@ -164,12 +164,13 @@ def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
 
 
 @pytest.mark.slow
-def test_a_plugin_that_replays_a_gap_is_suspended_only_after_its_callers_have_timed_out() -> None:
+def test_a_plugin_that_replays_a_gap_is_suspended_only_if_the_present_does_not_stop_it() -> None:
     async def story(world: World, client: SimulatedClient) -> None:
         await client.submit(Crowd.meter(2 * AT_ONCE, world.nodes[0].clock.wall_ns() + 60 * SECOND_NS))
         world.nodes[0].slow_disk(lambda: SYNC_S)
         await gaps.step(world, 1_000 * gaps.HOUR_S)
-        await trio.sleep(14)
+        await trio.sleep(10)
+        assert machine_of(world).present.of(Crowd.fsm_name)
         assert not suspended(world)
         await trio.sleep(10)
         assert suspended(world) == {Crowd.fsm_name}

@@ -163,15 +163,33 @@ def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool
     async def story(site: Site) -> None:
         await site.schedule(2 * MANY)
         await site.submit(Auctions.open(0, 4 * MANY, is_recurring))
-        await gaps.step(site.world, WEEKEND_S)
-        real_s = site.real_s
-        with trio.fail_after(30):
-            while site.auctions.seen.get("wall", 0) < real_s * SECOND_NS:
-                await site.submit(Auctions.bid())
+        with gaps.slow_entries(site.world):
+            await gaps.step(site.world, WEEKEND_S)
+            real_s = site.real_s
+            with trio.fail_after(30):
+                while site.auctions.seen.get("wall", 0) < real_s * SECOND_NS:
+                    await site.submit(Auctions.bid(), 30)
+                await site.submit(Auctions.bid(), 30)
         assert not list(site.auctions.faults)
-        assert set(site.auctions.firings.values()) == ({1, 2} if is_recurring else {3})
+        firings = set(site.auctions.firings.values())
+        assert 3 < min(firings) <= max(firings) < 100 if is_recurring else firings == {3}
 
     play(story)
+
+
+def test_a_short_replay_shows_a_plugin_the_same_times_as_below_level_7() -> None:
+    firings: list[dict[int, int]] = []
+
+    async def story(site: Site) -> None:
+        await site.submit(Auctions.open(0, MANY, True))
+        await gaps.step(site.world, 20.5 * PERIOD_S)
+        await site.caught_up()
+        firings.append(dict(site.auctions.firings.items()))
+
+    play(story)
+    play(story, level=levels.CATCHES_UP - 1)
+    assert firings[0] == firings[1]
+    assert min(firings[0].values()) > 5
 
 
 def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once() -> None:

@@ -37,11 +37,6 @@ class Present:
         place = self._system.timer_places.rows.get((SYSTEM, _PREFIX + whose))
         return 0 if place is None else place.deadline_ns
 
-    @property
-    def order(self) -> int:
-        """The number of the last timer that was set before the catch-up. Read this only during one."""
-        return self._system.timer_places[_OF_BUNDLED].order
-
     def seen_by(self, fsm: str, wall_ns: int, *, is_timer: bool = False) -> int:
         """Return the wall time for a command, query or timer of ``fsm``, if the entries' time is ``wall_ns``."""
         if _OF_BUNDLED not in self._system.timer_places.rows:

@@ -15,23 +15,22 @@ from itertools import islice
 from typing import Final
 
 from tauraft.limits import SECOND_NS
-from tauraft.server.state_machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Machine
+from tauraft.server.state_machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Timers
 from tauraft.util.names import SYSTEM, is_bundled
 
 # Due timers are counted for this long at a time. The plugin that then turns out to schedule them is throttled.
 CLOSES_AFTER_NS: Final = SECOND_NS
 # If the backlog lasts this much longer despite the throttling, the timers must be scheduling each other.
 MAX_BACKLOG_NS: Final = 5 * SECOND_NS
-MAX_REPLAY_NS: Final = 15 * SECOND_NS  # the limit for a plugin that replays a gap, which outlasts its callers' timeouts
 
 
 class Backlog:
     """A period, beginning at the local time ``began_ns``, in which one clock has more due timers than an entry fires."""
 
-    def __init__(self, machine: Machine, began_ns: int, *, is_wall: bool) -> None:
-        self._timers, self._present, self._is_wall = machine.timers, machine.present, is_wall
+    def __init__(self, timers: Timers, began_ns: int, *, is_wall: bool) -> None:
+        self._timers, self._is_wall = timers, is_wall
         self._blamed: dict[str, int] = {}  # the local time at which each plugin was first found to be the cause
-        self._order = machine.timers.order  # a timer with a higher number is new
+        self._order = timers.order  # a timer with a higher number is new
         self._counts_since_ns = began_ns
         self._total, self._new = 0, Counter[str]()
 
@@ -52,13 +51,10 @@ class Backlog:
         self._counts_since_ns, self._total, self._new = monotonic_ns, 0, Counter()
         if name and name not in self._blamed:
             self._blamed[name], self._order = monotonic_ns, self._timers.order
-        elif name and monotonic_ns - self._blamed[name] >= self._limit_ns(name):
+        elif name and monotonic_ns - self._blamed[name] >= MAX_BACKLOG_NS:
             del self._blamed[name]
             return name
         return ""
-
-    def _limit_ns(self, name: str) -> int:
-        return MAX_REPLAY_NS if self._is_wall and self._present.of(name) else MAX_BACKLOG_NS
 
     def _cause(self) -> str:
         """Return the plugin that has set most of the counted timers since the backlog began, or "" if it may drain."""

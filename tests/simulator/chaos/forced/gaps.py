@@ -6,8 +6,8 @@ The application judges by its own records: when each run started by the real tim
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
 from itertools import permutations
 from random import Random
@@ -203,6 +203,17 @@ async def sleep(world: World, length_s: float) -> None:
 GAPS: Final[tuple[Gap, ...]] = (step, stop, lose_quorum, sleep)
 
 
+@contextmanager
+def slow_entries(world: World) -> Iterator[None]:
+    """Let timers fire so slowly that a replay lasts for many seconds."""
+    for node in world.nodes:
+        node.slow_disk(lambda: 0.04)
+    with patch.object(proposer, "MOST_AT_ONCE", AT_ONCE):
+        yield
+    for node in world.nodes:
+        node.slow_disk(None)
+
+
 def _length_s(random: Random) -> float:
     return random.choice((2, 12, 60)) * HOUR_S + random.uniform(0, PERIOD_S)
 
@@ -221,9 +232,10 @@ async def cross_a_gap_with_recurring_timers(stage: Stage) -> None:
     application = Application(stage, MANY)
     async with application.running() as cluster:
         await cluster.submit(Auctions.open(0, MANY, True))
-        await application.cross(stage.random.choice(GAPS), _length_s(stage.random))
+        with slow_entries(stage.world):
+            await application.cross(stage.random.choice(GAPS), 60 * HOUR_S + stage.random.uniform(0, PERIOD_S))
         firings = max(auctions(stage).firings.values())
-        assert firings <= 2, f"a recurring timer has fired {firings} times"
+        assert firings < 30 * HOUR_S / PERIOD_S, f"a recurring timer has fired {firings} times"
 
 
 @forces("present logged after a gap")
