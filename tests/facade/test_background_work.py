@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -17,6 +18,7 @@ from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
 from tests.facade.facades import blocking
+from tests.polling import until
 from tests.server.service.machine_replica import MachineHost
 
 WHOLE_LIFE = ["start", "closing", "stop", "wait"]
@@ -202,6 +204,23 @@ def test_a_sigterm_begins_the_shutdown_before_the_block_is_left() -> None:
         work = cluster.background(Follower)
         signal.raise_signal(signal.SIGTERM)
     assert work.calls == ["up", "start", "on_up", "shutdown", "closing", "stop", "wait"]
+
+
+def test_the_cleanup_after_a_sigterm_can_wait_for_the_first_job_of_its_cluster_object() -> None:
+    async def main() -> None:
+        async with tauraft.AsyncCluster("/raft/x", storage="memory", expect=1, signals=True) as cluster:
+            try:
+                signal.raise_signal(signal.SIGTERM)
+                await anyio.sleep_forever()
+            finally:
+                cluster.cron("@yearly", name="flush", run_now=True)(runs.append)
+                with anyio.move_on_after(10, shield=True):
+                    await until(lambda: runs)
+
+    runs: list[object] = []
+    with suppress(SystemExit):
+        anyio.run(main)
+    assert runs
 
 
 class AsyncSleeper(AsyncBackgroundWork):
