@@ -18,7 +18,6 @@ from tests.simulator.populated.processes import PARTITIONS, gather
 from tests.simulator.populated.records import CATCH_UP_S
 
 SETTLE_S: Final = 100  # longer than the backoff of an item that has failed for a minute
-AUDITS_IN_GAP: Final = 3  # an overdue timer may set further overdue ones before its plugin sees the present
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +68,9 @@ async def _check_state(app: Application) -> AsyncIterator[str]:
         yield f"an account has had no bill for {totals.oldest_bill_s} s"
     if (age_s := app.now_s() - totals.oldest_audit_at_s) > AUDIT_EVERY.seconds + CATCH_UP_S:
         yield f"an account has had no audit for {age_s:.0f} s"
-    if totals.most_audits > 1 + trio.current_time() / AUDIT_EVERY.seconds + AUDITS_IN_GAP * len(records.ticks.gaps):
-        yield f"an account was audited {totals.most_audits} times, so a gap was replayed"
+    elapsed_s = trio.current_time() + sum(end_s - start_s for start_s, end_s in records.ticks.gaps)
+    if totals.most_audits > 1 + elapsed_s / AUDIT_EVERY.seconds:  # a plugin may replay a gap (SAFETY 106)
+        yield f"an account was audited {totals.most_audits} times in {elapsed_s:.0f} s"
     if unsent := await cluster.query(Letters.unsent()):
         yield f"{unsent} letters are not sent"
 
