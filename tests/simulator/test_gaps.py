@@ -172,7 +172,10 @@ def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool
                 await site.submit(Auctions.bid(), 30)
         assert not list(site.auctions.faults)
         firings = set(site.auctions.firings.values())
-        assert 3 < min(firings) <= max(firings) < 100 if is_recurring else firings == {3}
+        if is_recurring:
+            assert 3 < min(firings) <= max(firings) < 100
+        else:
+            assert firings == {3}
 
     play(story)
 

@@ -43,7 +43,10 @@ class TimerRepairs:
         return self._may_pause and self._pause_ends_ns is not None and self._now_ns() < self._pause_ends_ns
 
     def stop_pausing(self) -> None:
-        """Never pause again, because this replica's rows or results have differed. A second time would suspend the plugin."""
+        """Never pause again.
+
+        This replica's rows or results have differed once, and a second difference would suspend the plugin.
+        """
         self._may_pause = False
 
     def begin(self) -> None:
