@@ -206,14 +206,17 @@ def test_a_sigterm_begins_the_shutdown_before_the_block_is_left() -> None:
     assert work.calls == ["up", "start", "on_up", "shutdown", "closing", "stop", "wait"]
 
 
-def test_the_cleanup_after_a_sigterm_can_wait_for_the_first_job_of_its_cluster_object() -> None:
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_the_cleanup_after_a_sigterm_can_wait_for_the_first_job_of_its_cluster_object(is_stored: bool) -> None:
     async def main() -> None:
         async with tauraft.AsyncCluster("/raft/x", storage="memory", expect=1, signals=True) as cluster:
+            if is_stored:
+                await cluster.schedules.put("flush", "@every 1s")
             try:
                 signal.raise_signal(signal.SIGTERM)
                 await anyio.sleep_forever()
             finally:
-                cluster.cron("@yearly", name="flush", run_now=True)(runs.append)
+                cluster.cron("@every 1s" if is_stored else "@yearly", name="flush", run_now=True)(runs.append)
                 with anyio.move_on_after(10, shield=True):
                     await until(lambda: runs)
 

@@ -86,7 +86,6 @@ class Cron(ApplicationWork):
         self._deleted: set[str] = set()  # the jobs that startup code has deleted, and that must not come back
         self._callbacks = Callbacks(self)
         self.admission = Admission()
-        self._created_in = holder.application_phase()
         self._startup_timer = Tasks()
         self._runs = self._new_runs()
         self._has_begun = False  # whether the cluster object has started
@@ -187,8 +186,6 @@ class Cron(ApplicationWork):
 
     def on_start(self) -> None:
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
-        # If the cleanup after a SIGTERM has declared the first job, it may be waiting for that job.
-        is_start = self._has_begun or self._created_in != self.admission.phase
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
             self._callbacks.failure_log = FailureLog(self.holder)  # each test of a suite may expect a traceback
@@ -196,7 +193,7 @@ class Cron(ApplicationWork):
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
-            self._join(is_start=is_start)
+            self._join(is_start=True)
         if self.admission.phase == "startup" and not self.tasks.is_closed:
             self._startup_timer = Tasks()
             self._startup_timer.start(self._time_startup)
@@ -230,6 +227,8 @@ class Cron(ApplicationWork):
         """Decide which runs may begin. From the drain on, leave new runs and failure reports to other processes."""
         self._startup_timer.stop()
         if phase in ("draining", "shutdown"):
+            if not self._has_begun:
+                return  # the cleanup after a SIGTERM has declared the first job, and may be waiting for it
             if self._runs.is_closing:
                 return  # ``on_closing`` has unregistered this process
             if self._serves and self._offered() and not self.tasks.is_closed:
