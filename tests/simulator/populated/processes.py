@@ -95,7 +95,8 @@ class Web:
             self._records.broken.append(str(error))
         except errors.TauraftError as error:
             self._records.counts[f"errors {type(error).__name__}"] += 1
-        self._records.longest_call = max(self._records.longest_call, (trio.current_time() - began_s, name))
+        longest_s = self._records.longest_calls_s
+        longest_s[name] = max(longest_s.get(name, 0.0), trio.current_time() - began_s)
 
     async def _enqueue(self, cluster: AsyncClient, number: int) -> None:
         group = f"user/{number % 20}" if number % 2 else None

@@ -137,7 +137,7 @@ class Records:
         self.payments_sent = self.payments_confirmed = 0
         self.written: dict[int, int] = {}  # the last confirmed value under each watched prefix
         self.seen: dict[int, int] = {}
-        self.longest_call = 0.0, ""
+        self.longest_calls_s: dict[str, float] = {}  # by the kind of call
 
     def owed(self, until_s: float) -> Iterator[str]:
         """Describe the work from before ``until_s`` that is not done yet."""

@@ -59,12 +59,12 @@ def play(
         for name in events:
             began_s, cpu_s = trio.current_time(), time.process_time()
             records.counts.clear()
-            records.longest_call = 0.0, ""
+            records.longest_calls_s.clear()
             await _play_event(app, EVENTS[name])
             if broken := list(dict.fromkeys(records.broken)):
                 raise PromisesBroken(f"in {name}: {'; '.join(broken[:MAX_SHOWN])}")
             spent = trio.current_time() - began_s, time.process_time() - cpu_s
-            report(Passed(name, *spent, records.longest_call[0], records.counts.copy()))
+            report(Passed(name, *spent, max(records.longest_calls_s.values(), default=0.0), records.counts.copy()))
 
     with containing_background_work():
         run_world(seed, story)

@@ -25,6 +25,7 @@ class Allowance:
     """What an event may cost. Without ``longest_call_s``, calls may fail, and every process may lose its session."""
 
     longest_call_s: float | None
+    replay_s: float = 0  # a payment also waits while its own plugin's timers replay a gap (SAFETY 106)
 
 
 async def judge(app: Application, allowance: Allowance) -> None:
@@ -47,9 +48,9 @@ async def judge(app: Application, allowance: Allowance) -> None:
 
     lost = sum(hold.lost.is_set() for hold in app.shared.holds)
     if allowance.longest_call_s is not None:
-        call_s, call = records.longest_call
-        if call_s > allowance.longest_call_s:
-            problems.append(f"the call {call!r} took {call_s:.1f} s")
+        for call, call_s in records.longest_calls_s.items():
+            if call_s > allowance.longest_call_s + (allowance.replay_s if call == "pay" else 0):
+                problems.append(f"the call {call!r} took {call_s:.1f} s")
         if lost or not app.shared.holds:
             problems.append(f"the bystander lost {lost} of {len(app.shared.holds)} holds")
     records.broken += problems
