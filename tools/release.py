@@ -10,11 +10,13 @@ It writes these files to ``tests/released/COMMIT``:
 
 The files are generated from the commit in git, so the tests themselves do not need the git history.
 
-A release that is not recorded yet must first pass ``make soak``, which this command runs in a temporary clone of it.
+A release that is not recorded yet must first pass ``make soak``, which this command runs in a temporary clone of it. If
+the soak has passed already, name that commit with ``--soaked``. It may differ from the release only in the changelog.
 """
 
 from __future__ import annotations
 
+import argparse
 import gzip
 import io
 import os
@@ -52,12 +54,14 @@ json.dump(describe(endpoints_of((), sys.exit)), sys.stdout)
 """
 
 
-def keep(commit: str) -> Path:
+def keep(commit: str, soaked: str | None = None) -> Path:
     """Write the files and return their folder. A release that is already recorded keeps its log and messages."""
     short = _git("rev-parse", "--short=7", f"{commit}^{{commit}}").decode().strip()
     place = RELEASED / short
     is_new = not (place / "surface.txt").exists()
-    if is_new:
+    if soaked is not None:
+        _must_have_same_code(short, soaked)
+    elif is_new:
         _soak(short)
     place.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
@@ -101,6 +105,15 @@ def declare(package: Path, where: Path) -> None:
     (metadata / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
 
 
+def _must_have_same_code(commit: str, soaked: str) -> None:
+    """Exit unless the soak of the commit ``soaked`` has tested everything that is in ``commit``."""
+    if changed := _git("diff", "--name-only", soaked, commit, "--", ":!CHANGELOG.md").decode().splitlines():
+        sys.exit(
+            f"the soak of {soaked} does not cover {commit}, which changes {', '.join(changed)}; nothing was recorded. "
+            "Leave out --soaked to run the soak again"
+        )
+
+
 def _soak(commit: str) -> None:
     """Run ``make soak`` in a clone of the commit, and exit if it fails. The tests need the clone's history."""
     environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
@@ -138,6 +151,7 @@ def _git(*arguments: str) -> bytes:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit("usage: python -m tools.release COMMIT")
-    print(keep(sys.argv[1]))
+    parser = argparse.ArgumentParser(prog="python -m tools.release", description="Record a release.")
+    parser.add_argument("commit")
+    parser.add_argument("--soaked", metavar="COMMIT", help="the commit on which `make soak` has already passed")
+    print(keep(**vars(parser.parse_args())))

@@ -46,8 +46,8 @@ def commit(repository: Path, makefile: str) -> str:
     return git(repository, "rev-parse", "--short=7", "HEAD")
 
 
-def record(repository: Path, release: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "tools/release.py", release]
+def record(repository: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "tools/release.py", *arguments]
     return subprocess.run(command, cwd=repository, env=ENVIRONMENT | variables, capture_output=True, text=True)
 
 
@@ -75,6 +75,22 @@ def test_nothing_is_written_for_a_commit_that_does_not_pass_the_soak(
     assert done.returncode == 1
     assert "a release must pass `make soak`" in done.stderr
     assert set(os.listdir(repository / "tests/released")) == {"entries.py", "messages.py"}
+
+
+def test_an_earlier_soak_counts_if_only_the_changelog_has_changed_since(repository: Path) -> None:
+    soaked = commit(repository, FAILS)
+    (repository / "CHANGELOG.md").write_text("A reworded entry.", encoding="utf-8")
+    release = commit(repository, FAILS)
+    assert record(repository, release, "--soaked", soaked).returncode == 0
+    assert (repository / "tests/released" / release / "entries.gz").exists()
+
+
+def test_an_earlier_soak_does_not_count_if_other_files_have_changed_since(repository: Path) -> None:
+    soaked = commit(repository, PASSES)
+    release = commit(repository, FAILS)
+    done = record(repository, release, "--soaked", soaked)
+    assert (done.returncode, "which changes Makefile" in done.stderr) == (1, True)
+    assert not (repository / "tests/released" / release).exists()
 
 
 def test_a_recorded_release_is_recorded_again_without_a_soak(repository: Path) -> None:
