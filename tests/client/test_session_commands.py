@@ -67,12 +67,12 @@ def test_a_held_back_command_is_sent_as_soon_as_the_cluster_is_known_to_check_th
     assert payloads(behind_background_commands(1, checks_order=True)) == [b"background 0", b"later"]
 
 
-@pytest.mark.parametrize(("count", "reason"), [(1, "one is unanswered"), (3, "3 earlier background commands")])
-def test_a_timeout_behind_background_commands_says_how_many_there_are(count: int, reason: str) -> None:
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_timeout_behind_background_commands_names_them_as_the_cause(count: int) -> None:
     client = behind_background_commands(count, checks_order=False)
     client.advance(SECOND_NS)
     [error] = client.errors
-    assert isinstance(error, errors.Unavailable) and reason in str(error)
+    assert isinstance(error, errors.Unavailable) and "wait for earlier background commands" in str(error)
 
 
 def test_an_answered_query_does_not_wake_the_session_at_its_timeout() -> None:
