@@ -44,8 +44,6 @@ class PeerReport:
     all other cases, the field is None.
 
     ``dissolved`` lists the clusters that the node was in before, most recent last.
-
-    ``of_clusters`` is ignored. It must still be decoded, because tauraft 0.5.0 sends it.
     """
 
     peer_id: str
@@ -60,7 +58,6 @@ class PeerReport:
     known: tuple[KnownPeer, ...] = ()
     is_pristine: bool | None = None
     dissolved: tuple[Dissolved, ...] = ()
-    of_clusters: tuple[tuple[str, bytes], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +118,7 @@ class Prepare:
     """The first phase of a Paxos ballot.
 
     ``known`` lists the nodes that the proposer knows, including itself, if they are more than ``expect``. Otherwise it
-    is empty and is not encoded, because tauraft 0.4.0 and earlier cannot decode it.
+    is empty.
     """
 
     ballot: Ballot
