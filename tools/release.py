@@ -3,12 +3,13 @@
 It writes these files to ``tests/released/COMMIT``:
 
 - ``programs.tar.gz`` has the release's documentation and examples, and the tests that run them.
-- ``surface.txt`` lists the release's public interface (see ``tools/surface.py``).
+- ``surface.txt`` lists the public interface that its manual shows (see ``tools/surface.py``).
 - ``messages.txt`` lists the messages and fields that it can decode (see ``tests/released/messages.py``).
-- ``openapi.json.gz`` is the OpenAPI description of its JSON API, if it has one.
+- ``openapi.json.gz`` is the OpenAPI description of its JSON API.
 - ``entries.gz`` has a log, and the meaning of its entries (see ``tests/released/entries.py``).
 
-The files are generated from the commit in git, so the tests themselves do not need the git history.
+The files are generated from the commit in git, so the tests themselves do not need the git history. Recording a new
+release deletes all but ``entries.gz`` from the folders of the earlier ones, of which only the data must keep working.
 
 A release that is not recorded yet must first pass ``make soak``, which this command runs in a temporary clone of it. If
 the soak has passed already, name that commit with ``--soaked``. It may differ from the release only in the changelog.
@@ -30,7 +31,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
 RELEASED: Final = ROOT / "tests" / "released"
-# The paths that go into programs.tar.gz. LEFT_OUT excludes files that are not user programs, such as design decisions
+# The paths that go into programs.tar.gz. LEFT_OUT excludes files that are not user programs, such as internal pages
 # and pictures, and tests that depend on tauraft's internals.
 PROGRAMS: Final = (
     "README.md", "pyproject.toml", "docs/", "examples/",
@@ -38,7 +39,7 @@ PROGRAMS: Final = (
     "tests/polling.py",
 )  # fmt: skip
 LEFT_OUT: Final = (
-    "docs/_ext/", "docs/conf.py", "docs/decisions/", "docs/internals/", "docs/pictures/", "examples/deploy/",
+    "docs/_ext/", "docs/conf.py", "docs/internals/", "docs/pictures/", "examples/deploy/",
     "tests/examples/test_acme_counter.py", "tests/examples/test_acme_tickets.py", "tests/examples/test_deploy.py",
     "tests/examples/deployment_files.py", "tests/examples/test_cron_alerts.py",
 )  # fmt: skip
@@ -46,10 +47,11 @@ SUFFIXES: Final = (".md", ".py", ".toml")
 PACKAGES: Final = ("", "plugins", "primitives", "integrations")
 # These variables could make `make soak` leave out tests, ignore failures, or test other code than the clone's.
 NOT_INHERITED: Final = ("ARGS", "GNUMAKEFLAGS", "MAKEFLAGS", "PYTEST_ADDOPTS", "PYTHONPATH")
+ONLY_OF_THE_NEWEST: Final = ("programs.tar.gz", "surface.txt", "messages.txt", "openapi.json.gz")
 DESCRIBE: Final = """
 import json, sys
-from {package}.contributions import endpoints_of
-from {package}.openapi import describe
+from tauraft.http.api.contributions import endpoints_of
+from tauraft.http.api.openapi import describe
 json.dump(describe(endpoints_of((), sys.exit)), sys.stdout)
 """
 
@@ -58,7 +60,7 @@ def keep(commit: str, soaked: str | None = None) -> Path:
     """Write the files and return their folder. A release that is already recorded keeps its log and messages."""
     short = _git("rev-parse", "--short=7", f"{commit}^{{commit}}").decode().strip()
     place = RELEASED / short
-    is_new = not (place / "surface.txt").exists()
+    is_new = not (place / "entries.gz").exists()
     if soaked is not None:
         _must_have_same_code(short, soaked)
     elif is_new:
@@ -72,23 +74,19 @@ def keep(commit: str, soaked: str | None = None) -> Path:
         (place / "programs.tar.gz").write_bytes(_packed(tree))
         declare(tree, tree)
         path = os.environ | {"PYTHONPATH": os.pathsep.join([*(str(tree / folder) for folder in PACKAGES), str(ROOT)])}
-        surface = subprocess.run(
-            [sys.executable, "-P", ROOT / "tools" / "surface.py"],
-            env=path,
-            cwd=tree,
-            stdout=subprocess.PIPE,
-            check=True,
-        )
-        for module in tree.glob("tauraft/http/**/openapi.py"):  # its folder depends on the release
-            describe = DESCRIBE.format(package=".".join(module.parent.relative_to(tree).parts))
-            description = subprocess.check_output([sys.executable, "-P", "-c", describe], env=path, cwd=tree)
-            (place / "openapi.json.gz").write_bytes(gzip.compress(description, mtime=0))
+
+        def run(*arguments: str | Path) -> bytes:
+            """Run Python with the code of the release, and return its output."""
+            return subprocess.check_output([sys.executable, "-P", *arguments], env=path, cwd=tree)
+
+        (place / "surface.txt").write_bytes(run(ROOT / "tools" / "surface.py"))
+        (place / "openapi.json.gz").write_bytes(gzip.compress(run("-c", DESCRIBE), mtime=0))
         if is_new:
-            messages = subprocess.check_output([sys.executable, "-P", RELEASED / "messages.py"], env=path, cwd=tree)
-            (place / "messages.txt").write_bytes(messages)
-            record = [sys.executable, "-P", RELEASED / "entries.py", place / "entries.gz"]
-            subprocess.run(record, env=path, cwd=tree, check=True)
-    (place / "surface.txt").write_bytes(surface.stdout)
+            (place / "messages.txt").write_bytes(run(RELEASED / "messages.py"))
+            run(RELEASED / "entries.py", place / "entries.gz")
+            for file in sorted(RELEASED.glob("*/*")):
+                if file.name in ONLY_OF_THE_NEWEST and file.parent != place:
+                    file.unlink()
     return place
 
 

@@ -1,8 +1,8 @@
 """Lists tauraft's public interface (its *surface*), so that tests can detect incompatible changes.
 
-``python tools/surface.py`` prints the surface of the source tree on the import path, one item per line.
-``python -m tools.release COMMIT`` records these lines for a release, and ``broken_by`` finds the recorded lines that
-the current code breaks.
+``python tools/surface.py`` prints the part of the surface that the manual shows, one item per line, for the source tree
+on the import path. ``python -m tools.release COMMIT`` records these lines for a release, and ``broken_by`` finds the
+recorded lines that the current code breaks.
 
 Each line starts with its kind:
 
@@ -13,6 +13,8 @@ Each line starts with its kind:
   option of a command. Adding such a requirement to an existing interface or command breaks compatibility.
 - The other kinds are ``hook``, ``option``, ``variable``, ``preset``, ``command``, ``flag``, ``route``, ``metric`` (with
   a label), ``view`` (with a column), ``entry`` (an entry point), ``extra`` and ``fixture``.
+
+The routes of the JSON API are left to ``tests/released/test_openapi.py``.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ import ast
 import importlib
 import inspect
 import os
+import pkgutil
 import re
+import runpy
 import sys
 import tempfile
 import textwrap
@@ -30,7 +34,6 @@ import tomllib
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from importlib.util import find_spec
 from inspect import Parameter, Signature
 from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
@@ -109,8 +112,6 @@ def surface(*, is_brief: bool = False) -> set[str]:
 def _python(is_brief: bool) -> Iterator[str]:
     described: list[Any] = []
     for module_name, only in MODULES.items():
-        if not _is_there(module_name):
-            continue
         module = importlib.import_module(module_name)
         for name in sorted(only or _public_names(module, is_brief)):
             value = getattr(module, name)
@@ -120,15 +121,6 @@ def _python(is_brief: bool) -> Iterator[str]:
             if not (is_known and is_brief):
                 yield from _described(f"{module_name}.{name}", value)
                 described.append(value)
-
-
-def _is_there(module: str) -> bool:
-    """Return whether ``module`` exists in the tree being described, ignoring any other installed copy of tauraft."""
-    try:
-        specification = find_spec(module)
-    except ModuleNotFoundError:
-        return False
-    return specification is not None and _tree() in Path(specification.origin or "").parents
 
 
 def _tree() -> Path:
@@ -144,7 +136,7 @@ def _public_names(module: ModuleType, is_brief: bool) -> set[str]:
     (``from x import y as y``). Without it, every attribute that has no leading underscore is included.
     """
     if module.__name__ == "tauraft":
-        return set(vars(module).get("_ROOM_OF") or module._MODULE_OF)  # the first release calls it _ROOM_OF
+        return set(module._MODULE_OF)
     listed = set(getattr(module, "__all__", ()))
     if not is_brief:
         return listed | {name for name in dir(module) if not name.startswith("_")}
@@ -201,7 +193,7 @@ def _members(kind: type) -> dict[str, Any]:
     for base in reversed(kind.__mro__):
         if base.__module__.startswith("tauraft"):
             found |= dict.fromkeys([*_set_by_init(base), *inspect.get_annotations(base)]) | vars(base)
-    return {name: value for name, value in found.items() if not name.startswith("_") or name in PROTOCOLS}
+    return {name: value for name, value in found.items() if re.fullmatch(r"[^_]\w*", name) or name in PROTOCOLS}
 
 
 def _set_by_init(kind: type) -> Iterator[str]:
@@ -292,8 +284,6 @@ def _commands() -> Iterator[str]:
 
 
 def _routes() -> Iterator[str]:
-    if not _is_there("tauraft.http"):
-        return
     from starlette.routing import Mount, Route
 
     from tauraft.console.application import Console
@@ -310,12 +300,6 @@ def _routes() -> Iterator[str]:
     numbers = Numbers()
     console = Console(SimpleNamespace(namespace="/raft/surface"), numbers, time.time)
     yield from walk(_application(None, "", console, numbers).routes, "")
-    # Releases up to 0.9.0 have the second path.
-    for module in filter(_is_there, ("tauraft.http.api.contributions", "tauraft.http.contributions")):
-        endpoints_of = importlib.import_module(module).endpoints_of
-        yield "route GET /v1/openapi.json"
-        for endpoint in endpoints_of((), sys.exit):
-            yield f"route {endpoint.route.method} /v1{endpoint.route.path}"
 
 
 # ---- what is installed ----
@@ -365,7 +349,7 @@ def _measured() -> Iterator[str]:
                 first.schedules.put("tick", "0 * * * *")
                 first.snapshot()
                 end = time.monotonic() + PATIENCE_S
-                while hasattr(first, "metrics") and time.monotonic() < end:
+                while time.monotonic() < end:
                     samples += [*first.metrics(), *second.metrics()]
                     if any(sample.name == "tauraft_peer_round_trip_seconds" for sample in samples):
                         break
@@ -379,6 +363,63 @@ def _measured() -> Iterator[str]:
     for sample in samples:
         yield f"metric {sample.name}"
         yield from (f"metric {sample.name} {label}" for label, _ in sample.labels)
+
+
+# ---- what the manual shows ----
+
+
+def read_manual(tree: Path) -> str:
+    """Return the source of the pages for users and of the examples."""
+    pages = [page for page in tree.glob("docs/**/*.md") if tree / "docs/internals" not in page.parents]
+    examples = [file for file in tree.glob("examples/**/*") if file.suffix in (".md", ".py", ".toml", ".yaml", ".yml")]
+    return "\n".join(file.read_text(encoding="utf-8") for file in (tree / "README.md", *pages, *examples))
+
+
+def documented(lines: Collection[str], manual: str) -> Iterator[str]:
+    """Yield the ``lines`` that the text ``manual`` shows, or that Sphinx generates from its directives."""
+    words = set(re.findall(r"\w+", manual))
+    has_private_constructor = runpy.run_path(str(_tree() / "docs/_ext/api_origins.py"))["has_private_constructor"]
+    for line in lines:
+        kind, subject, *rest = _name(line).split()
+        match kind:
+            case "call" if has_private_constructor(subject.replace(".Async", ".")):
+                yield f"name {subject}"
+            case "call" | "name" | "is":
+                if _shows_python_name(subject, manual, words):
+                    yield line
+            case "flag":  # the reference lists the global options once, and the others under their commands
+                if len(rest) == 1 or f"flag {subject} {rest[-1]}" not in lines:
+                    yield line
+            case "route":
+                if re.search(rf"{re.escape(rest[0])}(?![\w/])", manual):
+                    yield line
+            case "entry":
+                if rest[0] in manual:
+                    yield line
+            case "metric":  # a histogram is described once for its three series
+                if {subject, re.sub(r"_(bucket|count|sum)$", "", subject)} & words:
+                    yield line
+            case _:  # the reference has complete lists of the other kinds
+                yield line
+
+
+def _shows_python_name(name: str, manual: str, words: Collection[str]) -> bool:
+    """Return whether the manual shows a name of a module, or a member of a class."""
+    parent, _, short = name.rpartition(".")
+    if parent in MODULES:
+        return short.removeprefix("Async") in words  # a class is described together with its async twin
+    if not _shows_python_name(parent, manual, words):
+        return False
+    # The API reference lists methods, properties and the values of enumerations, and a constructor shows the fields.
+    # Other attributes appear only where the class's docstring or a page mentions them.
+    owner = pkgutil.resolve_name(parent)
+    value = inspect.getattr_static(owner, short, None)
+    return (
+        inspect.isroutine(value)
+        or isinstance(value, property | Enum)
+        or short in getattr(owner, "__dataclass_fields__", ())
+        or re.search(rf"[.`]{short}\b", f"{inspect.getdoc(owner)} {manual}") is not None
+    )
 
 
 # ---- comparing ----
@@ -450,4 +491,4 @@ def _signature(line: str) -> Signature:
 
 
 if __name__ == "__main__":
-    sys.stdout.writelines(f"{line}\n" for line in sorted(surface(is_brief=True)))
+    sys.stdout.writelines(f"{line}\n" for line in sorted(documented(surface(is_brief=True), read_manual(_tree()))))

@@ -24,6 +24,9 @@ def repository(tmp_path: Path) -> Path:
         "pyproject.toml": '[project]\nname = "tiny"\nentry-points = {}\n',
         "tools/release.py": (ROOT / "tools/release.py").read_text(encoding="utf-8"),
         "tools/surface.py": "print('name tiny')",
+        "tauraft/__init__.py": "",
+        "tauraft/http/api/contributions.py": "endpoints_of = slice",
+        "tauraft/http/api/openapi.py": "describe = repr",
         "tests/released/messages.py": "",
         "tests/released/entries.py": "import sys; open(sys.argv[1], 'w').close()",
     }
@@ -58,7 +61,7 @@ def test_a_commit_that_passes_the_soak_is_recorded_although_a_later_one_fails(re
     assert done.returncode == 0, done.stderr
     assert f"soaked {release}" in done.stdout
     recorded = set(os.listdir(repository / "tests/released" / release))
-    assert recorded == {"entries.gz", "messages.txt", "programs.tar.gz", "surface.txt"}
+    assert recorded == {"entries.gz", "messages.txt", "openapi.json.gz", "programs.tar.gz", "surface.txt"}
 
 
 @pytest.mark.parametrize(
@@ -97,9 +100,16 @@ def test_a_recorded_release_is_recorded_again_without_a_soak(repository: Path) -
     release = commit(repository, FAILS)
     surface = repository / "tests/released" / release / "surface.txt"
     surface.parent.mkdir()
-    surface.touch()
+    surface.with_name("entries.gz").touch()
     assert record(repository, release).returncode == 0
     assert surface.read_text(encoding="utf-8") == "name tiny\n"
+
+
+def test_recording_a_release_leaves_only_the_log_of_the_one_before(repository: Path) -> None:
+    earlier = commit(repository, PASSES)
+    assert record(repository, earlier).returncode == 0
+    assert record(repository, commit(repository, PASSES)).returncode == 0
+    assert os.listdir(repository / "tests/released" / earlier) == ["entries.gz"]
 
 
 def test_other_users_can_read_the_clone_in_which_the_soak_runs(repository: Path) -> None:
