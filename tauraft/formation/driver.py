@@ -22,7 +22,7 @@ from typing import Final, Protocol
 import trio
 
 from tauraft.discovery.discovery import Discoverer, Found
-from tauraft.errors import TauraftError, WrongKey
+from tauraft.errors import DataDirectoryError, TauraftError, WrongKey
 from tauraft.formation import decide as steps, messages
 from tauraft.formation.genesis import Acceptor, AcceptorRecord, Ballot, Dissolved, Genesis, Proposer, Voter
 from tauraft.formation.messages import KnownPeer, PeerReport, State
@@ -159,6 +159,7 @@ class Formation:
         ask_backups: Callable[[], steps.BackupVerdict] | None = None,
         has_cluster_ended: Callable[[], bool] = lambda: False,
         is_superseded: Callable[[bytes], bool] = lambda cluster_id: False,
+        check_founding: Callable[[], object] = lambda: None,
     ) -> None:
         """Prepare formation for one namespace, and start answering formation messages.
 
@@ -174,6 +175,8 @@ class Formation:
         - ``has_cluster_ended`` returns whether the backup folder shows that its cluster has ended. The claim on that
           folder then ensures a single successor, so the node need not remember whom it has met (SAFETY 85).
         - ``is_superseded`` returns whether the members of a cluster are to be ignored, because it has a successor.
+        - ``check_founding`` is called before the node founds a cluster alone, and before it stores anything about that
+          cluster. It refuses by raising ``DataDirectoryError``.
         """
         self._transport = transport
         self._namespace = namespace
@@ -186,6 +189,7 @@ class Formation:
         self._age_s = age_s
         self._waiting, self._keep_keys = waiting, keep_keys
         self._ask_backups, self._has_cluster_ended, self._is_superseded = ask_backups, has_cluster_ended, is_superseded
+        self._check_founding = check_founding
         self._peers: dict[str, _Peer] = {}
         self._places = Places(namespace, transport.resolve, self._active_age_s)
         self._genesis = store.load_genesis()
@@ -295,7 +299,7 @@ class Formation:
             tasks.start_soon(self._greet_new)
             try:
                 outcome: Formed | TauraftError = await self._rounds()
-            except (FormationRefused, WrongKey) as error:  # re-raised below, so that callers get no exception group
+            except (FormationRefused, WrongKey, DataDirectoryError) as error:  # re-raised below, without a group
                 outcome = error
             tasks.cancel_scope.cancel()
         if isinstance(outcome, TauraftError):
@@ -372,6 +376,8 @@ class Formation:
             ):
                 own = Voter(self._request.peer_id, self._request.incarnation)
                 step = steps.with_backups(step, self._leader_in_reach() or self._ask_backups(), own)
+            if isinstance(step, steps.StartAlone) or (isinstance(step, steps.Propose) and len(step.acceptors) == 1):
+                self._check_founding()
             formed = await self._perform(step)
             if formed is not None:
                 return formed

@@ -13,7 +13,7 @@ import trio.testing
 
 from tauraft.discovery.discovery import Found
 from tauraft.discovery.static import StaticDiscoverer
-from tauraft.errors import WrongKey
+from tauraft.errors import DataDirectoryError, WrongKey
 from tauraft.formation import messages
 from tauraft.formation.decide import BackupVerdict, Options
 from tauraft.formation.driver import Formation, Formed, formation_protocol
@@ -59,6 +59,7 @@ class World:
         listen: str | None = None,
         ask_backups: Callable[[], BackupVerdict] | None = None,
         has_cluster_ended: Callable[[], bool] = lambda: False,
+        check_founding: Callable[[], object] = lambda: None,
     ) -> None:
         """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
@@ -84,6 +85,7 @@ class World:
                 waiting=partial(self.reasons.__setitem__, name),
                 ask_backups=ask_backups,
                 has_cluster_ended=has_cluster_ended,
+                check_founding=check_founding,
             )
             formed = await formation.form()
             self.formed[name], self.formations[name] = formed, formation
@@ -130,6 +132,26 @@ async def test_nodes_with_a_chain_of_seeds_form_one_cluster(count: int) -> None:
             tasks.cancel_scope.cancel()
     assert set(world.formed) == set(names)
     assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
+
+
+def refuse_founding() -> None:
+    raise DataDirectoryError("this would be an accident")
+
+
+@pytest.mark.parametrize("expect", [None, 1])
+@pytest.mark.virtual_clock
+async def test_a_node_that_may_not_found_a_cluster_alone_stores_nothing(expect: int | None) -> None:
+    world = World()
+    with anyio.fail_after(60), pytest.RaisesGroup(DataDirectoryError, flatten_subgroups=True):
+        await world.node("a", [], options=Options(expect=expect), check_founding=refuse_founding)
+    assert world.stores["a"].load_genesis() is None and world.stores["a"].load_acceptor() == AcceptorRecord()
+
+
+def test_nodes_that_may_not_found_a_cluster_alone_found_one_together_and_join_it() -> None:
+    world, names = World(), list("abcd")
+    node = partial(world.node, options=Options(expect=3), check_founding=refuse_founding)
+    form(world, *(partial(node, name, names[:3], after_s=5.0 * (name == "d")) for name in names))
+    assert set(world.formed) == set(names)
 
 
 class SeesThemRun(StaticDiscoverer):
