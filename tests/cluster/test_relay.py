@@ -1,4 +1,4 @@
-"""Relaying between real processes, whose other members and local clients may be of an earlier release."""
+"""Relaying between real processes, whose other members and local clients may be of the previous release."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.harness import ROOT, Processes, WorkerError
-from tests.cluster.release_trees import ORDERS, joinable_releases, of_tree, tree_of
+from tests.cluster.release_trees import ORDERS, of_tree, tree_of
 from tests.polling import wait_until
+from tests.released.releases import PREVIOUS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["", *joinable_releases()])
+@pytest.mark.parametrize("release", ["", PREVIOUS])
 def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:

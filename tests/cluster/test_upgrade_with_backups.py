@@ -1,4 +1,4 @@
-"""Disposable replicas of a release and of this tree replace each other, and share one backup folder."""
+"""Disposable replicas of the previous release and of this tree replace each other, and share one backup folder."""
 
 from __future__ import annotations
 
@@ -11,18 +11,17 @@ from tauraft.server.state_machine.levels import NEWEST
 from tests.cluster.harness import Processes, Worker
 from tests.cluster.release_trees import of_tree, tree_of
 from tests.polling import wait_until
-from tests.released.releases import LEVELS
+from tests.released.releases import LEVELS, PREVIOUS
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
-RELEASE = "05bfb68"
 TIMEOUT_S = 120
 
 
 @pytest.fixture
 def released(processes: Processes, tmp_path: Path) -> Processes:
     (tmp_path / "backups").mkdir()
-    return of_tree(processes, tree_of(RELEASE, tmp_path / "released"))
+    return of_tree(processes, tree_of(PREVIOUS, tmp_path / "released"))
 
 
 def start(version: Processes, disk: str, folder: str = "backups", **options: Any) -> Worker:
@@ -62,7 +61,7 @@ def test_a_rolling_upgrade_keeps_the_cluster_and_its_backups(processes: Processe
 def test_each_version_joins_the_other_and_restores_its_folder(processes: Processes, released: Processes) -> None:
     disks = iter("abcdef")
     for versions in (released, processes), (processes,), (released,), (processes, released):
-        for replica in [start(version, next(disks), max_level=LEVELS[RELEASE]) for version in versions]:
+        for replica in [start(version, next(disks), max_level=LEVELS[PREVIOUS]) for version in versions]:
             stop(replica)
     assert keys(start(processes, "g")) == "abcdefg"
 

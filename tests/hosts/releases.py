@@ -1,7 +1,7 @@
 """Runs rolling upgrades under load. Applications must notice only a pause, unless their own process is killed.
 
 ``python -m tests.hosts.releases --rounds 100 --seed 1`` runs that many rounds, each with three new members and the next
-seed. The members first run a released version (``--release``), then this tree, and then a simulated next version, which
+seed. The members first run the previous release, then this tree, and then a simulated next version, which
 applies counter commands differently. They are replaced one at a time, by SIGTERM or ``kill -9`` at random moments, and
 some are rolled back halfway. ``callers.py`` has the workload, which runs in the members' processes and in clients.
 
@@ -34,7 +34,7 @@ from tests.cluster.release_trees import ORDERS, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
 from tests.hosts.network import Host, Hosts
 from tests.polling import wait_until
-from tests.released.releases import LEVELS, RELEASES
+from tests.released.releases import LEVELS, PREVIOUS
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
 
@@ -51,10 +51,9 @@ class Trees(NamedTuple):
     released: Path
     today: Path
     next: Path
-    released_level: int
 
 
-def make_trees(directory: Path, release: str) -> Trees:
+def make_trees(directory: Path) -> Trees:
     following = directory / "next"
     for folder in SOURCES:
         shutil.copytree(ROOT / folder, following / folder)
@@ -69,7 +68,7 @@ def make_trees(directory: Path, release: str) -> Trees:
         "0) + command.n",
         f"0) + command.n * {factor}",
     )
-    return Trees(tree_of(release, directory / "released"), ROOT, following, LEVELS[release])
+    return Trees(tree_of(PREVIOUS, directory / "released"), ROOT, following)
 
 
 def edit(file: Path, find: str, replace: str) -> None:
@@ -153,7 +152,7 @@ class Round:
                     self.replace(host, new)
             wait_until(lambda level=level: self._reader.ask("cluster.status().level") == level, f"level {level}")
             # A release that has the level of this tree can still be rolled back to.
-            if self.random.random() < 0.25 and level > self._trees.released_level:
+            if self.random.random() < 0.25 and level > LEVELS[PREVIOUS]:
                 self._refuse(self.random.choice(hosts), old, new)
         wait_until(lambda: self._reader.ask("cluster.counter('items').get()") > NEXT_COUNTS, "one counts more")
 
@@ -220,11 +219,8 @@ class Round:
         assert not errors, errors
         check_registers(calls)
         check_items(calls, done)
-        # If a process of the release 26de0d3 closes during a tick, another process runs that tick again, as it would
-        # after a kill.
-        cut_off = {name for name in self._names.values() if name.endswith(self._trees.released.name)} | self._killed
-        check_ticks([call for call in calls if call.caller not in cut_off], ticks)
-        check_orders(orders, receipts, cut_off)
+        check_ticks([call for call in calls if call.caller not in self._killed], ticks)
+        check_orders(orders, receipts, self._killed)
         check_watches(calls)
         check_counts(calls)
         longest = self._longest(calls)
@@ -261,10 +257,10 @@ def check_items(calls: Sequence[Call], done: dict[str, int]) -> None:
     assert set(done.values()) <= {1}, f"done twice: {sorted(key for key, version in done.items() if version > 1)}"
 
 
-def check_orders(orders: Sequence[Call], receipts: dict[str, int], cut_off: set[str]) -> None:
-    """Check that receipts were withdrawn only from processes that were killed or that ran the released version."""
+def check_orders(orders: Sequence[Call], receipts: dict[str, int], killed: set[str]) -> None:
+    """Check that receipts were withdrawn only from processes that were killed."""
     assert {call.result for call in orders} == {"shipped"}
-    withdrawn = [call.key for call in orders if receipts[call.key] != 1 and call.caller not in cut_off]
+    withdrawn = [call.key for call in orders if receipts[call.key] != 1 and call.caller not in killed]
     assert not withdrawn, f"delivered and withdrawn: {withdrawn}"
 
 
@@ -303,12 +299,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--release", choices=RELEASES[1:], default=RELEASES[-1])
     parser.add_argument("--calm", action="store_true")
     parser.add_argument("--python", action="append", help="an interpreter that has tauraft's dependencies")
     given = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="tauraft-releases-"))
-    trees, failed = make_trees(directory, given.release), 0
+    trees, failed = make_trees(directory), 0
     for seed in range(given.seed, given.seed + given.rounds):
         began_s = time.monotonic()
         here = Round(directory / str(seed), trees, seed, given.python or [sys.executable])

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.release_trees import joinable_releases
 from tests.hosts import network
 from tests.hosts.beats import Beats
 from tests.hosts.releases import Round, make_trees
@@ -69,11 +68,8 @@ def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tm
 
 
 @pytest.mark.timeout(300)  # needs 20 s of CPU time, which takes much longer on a busy machine
-@pytest.mark.parametrize("release", joinable_releases())
-def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(
-    tmp_path: Path, release: str
-) -> None:
-    trees = make_trees(tmp_path, release)
+def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(tmp_path: Path) -> None:
+    trees = make_trees(tmp_path)
     here = Round(tmp_path / "round", trees, seed=1)
     try:
         here.begin()

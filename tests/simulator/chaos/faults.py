@@ -380,7 +380,7 @@ class Nemesis:
     async def _squeeze_quota(self) -> None:
         """Set the quota to about the size of the state. In half of the cases, it stays so during the next faults."""
         replica = self._leader().replica
-        if replica is None or replica.machine.level < levels.HAS_QUOTA:
+        if replica is None or replica.machine.level < levels.HAS_QUOTA:  # a new cluster begins at level 1
             return
         self._has_set_quota = True
         size_bytes = max(1, replica.machine.tables.size_bytes() + self._random.randrange(-2_000, 4_000))
@@ -419,17 +419,14 @@ class Nemesis:
         node.newest_level = self._releases[release].newest_level
 
     async def roll_out_package(self, package: Sequence[object]) -> None:
-        """Restart the members one by one with ``package``, and with a release that can run migrations."""
+        """Restart the members one by one with ``package``."""
         self.done.append(f"{trio.current_time():.2f} roll_out_package")
         self._package = package
         for node in self._random.sample(self.world.nodes, len(self.world.nodes)):
             await trio.sleep(self._random.uniform(0.1, 0.6))
             await node.kill()
-            self._install(node, max(node.release, self._first_that_migrates()))
+            self._install(node, node.release)
             node.start()
-
-    def _first_that_migrates(self) -> int:
-        return next(number for number, one in enumerate(self._releases) if one.newest_level >= levels.MIGRATES)
 
     def _install_somewhere(self) -> None:
         """Install the next version on a random machine, or roll that machine back to the oldest version in use.

@@ -130,7 +130,7 @@ class Orchestrator(Nemesis):
 
     async def roll_out_package(self, package: Sequence[object]) -> None:
         """Give ``package`` to all new pods, and make the next step one that replaces the old pods."""
-        self._package, self._release = package, max(self._release, self._first_that_migrates())
+        self._package = package
         self._next_steps = ("roll_out_with_surge", "switch_to_green")
 
     # The steps.

@@ -9,7 +9,6 @@ from typing import Final, Literal, TypeAlias
 
 from tauraft.limits import KIB
 from tauraft.records import dataclass
-from tauraft.server.state_machine import levels
 from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, portion_of
 from tests.simulator.chaos.tally import RELEASES
 
@@ -108,7 +107,7 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
     plan = Plan(
         replicas=3 if is_narrow else random.choices((1, 3, 5), (10, 78, 12))[0],
         other_namespaces=random.choices((0, 1, 2), (70, 26, 4))[0],
-        # The awkward client needs the newest cluster level. The last release simulates a future one.
+        # The awkward client tests the newest cluster level. The last release simulates a future one.
         first_release=len(RELEASES) - 2 if AWKWARD in chosen else random.randrange(len(RELEASES) - 1),
         snapshot_commands=random.choice((16, 40) if "far_member" in chosen else (16, 40, 40, 200, 1_000)),
         segment_bytes=random.choice((8, 64)) * KIB,
@@ -144,16 +143,15 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
     if not is_narrow and hazards is None and plan.idle_spell is None:
         plan = _with_ledger(plan, Random(f"ledger of {seed}"))
     if not is_narrow and hazards is None and plan.idle_spell is None and random.random() < CRON_SHARE:
-        # The next release of such a run brings the cluster level at which cron changes most.
+        # The next release of such a run brings the upgrade that users make.
         upgrade = "roll_out" if plan.first_release == 1 else ""
         return replace(plan, runs_cron=True, favourites=(*plan.favourites, upgrade))
     return plan
 
 
 def _with_ledger(plan: Plan, random: Random) -> Plan:
-    """Add the ledger to some plans. Its rollout raises the cluster level, so few runs of older releases get it."""
-    is_current = RELEASES[plan.first_release].newest_level >= levels.MIGRATES
-    if random.random() >= (0.42 if is_current else 0.25 if plan.starts_anew else 0.05):
+    """Add the ledger to some plans."""
+    if random.random() >= 0.42:
         return plan
     plan = replace(plan, snapshot_commands=max(40, plan.snapshot_commands))  # each portion of a migration counts
     if plan.starts_anew:

@@ -25,7 +25,7 @@ async def end_a_session(workload: Workload, random: Random) -> None:
     if not gateways:
         return
     operator = Delegate(random.choice(gateways), "operator", Rank.OPERATOR)
-    with trio.move_on_after(3), suppress(errors.TauraftError):  # below level 4, the cluster refuses the command
+    with trio.move_on_after(3), suppress(errors.TauraftError):
         holder = (await operator.query(Info(LOCK))).holder
         listed = (await operator.query(ListSessions(0, 100))).sessions
         victim = holder.session if holder is not None and random.random() < 0.7 else random.choice(listed).id

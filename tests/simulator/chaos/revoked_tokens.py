@@ -30,7 +30,7 @@ async def revoke_a_token(workload: Workload, random: Random) -> None:
     is_revoked = False
     for gateway in _gateways(workload, random)[:1]:
         await _is_accepted(gateway, parts[0], random)
-        with trio.move_on_after(3), suppress(errors.TauraftError):  # below level 4, the cluster refuses the call
+        with trio.move_on_after(3), suppress(errors.TauraftError):
             # ``revoke_token`` would read a key from the real disk, to verify the token's signature.
             await gateway._caller.call("revoke_api_token", {"token_id": parts[0].token_id}, None)
             is_revoked = True

@@ -18,7 +18,7 @@ import trio
 
 from tauraft.limits import MIB
 from tauraft.records import dataclass
-from tauraft.server.state_machine import MemoryRow, levels
+from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info
@@ -174,8 +174,7 @@ async def _story(
             await _all_catch_up(world)
             if can_spare_a_node(world):
                 node, is_killed = world.random.choice(world.nodes), world.random.random() < 0.5
-                if node.newest_level >= levels.ALLOWS_DETOURS:
-                    await freeze_beside_a_holder(node, _fork(world), is_killed=is_killed, workloads=workloads)
+                await freeze_beside_a_holder(node, _fork(world), is_killed=is_killed, workloads=workloads)
 
     workloads += _workloads(world, plan)
     faults = partial(stage.run, forced.steps) if forced else random_faults
@@ -248,7 +247,6 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         del jobs[1:4]  # the ledger's callers take their place, so that the run costs about as much
     jobs += [TimeReaders(workload).read_the_time] * 2
     jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name not in ("far_member", AWKWARD)]
-    # Both of these need the newest cluster level.
     jobs += [awkward_job(workload), Hazards(workload).settle_queue_items] if AWKWARD in plan.hazards else []
     for job in jobs:
         nursery.start_soon(workload.employ, job, _fork(world))

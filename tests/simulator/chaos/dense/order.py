@@ -76,7 +76,7 @@ class Order(Subject):
 
 
 class OrderInClient(Order):
-    """The same run in a cluster that does not check predecessors."""
+    """The same run in a cluster that does not check predecessors, as in the moment before its level rises."""
 
     level = levels.CHECKS_ORDER - 1
 

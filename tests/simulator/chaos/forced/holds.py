@@ -25,7 +25,7 @@ from tests.simulator.chaos.mechanisms import BOUNDARIES
 @forces(f"change to level {levels.NEWEST}")
 @without_workload
 async def break_locks_around_an_upgrade(stage: Stage) -> None:
-    """Check that a session is notified of exactly its broken locks, including one from before they were indexed."""
+    """Check that a session is notified of exactly its broken locks, including one from before the upgrade."""
     async with stage.client() as holder:
         names = ("old", "first", "second", "intact")
         tokens = {name: (await holder.submit(Acquire(name), waits=True)).tokens[0] for name in names}

@@ -19,7 +19,7 @@ from tauraft import errors
 from tauraft.fsm import FSM
 from tauraft.fsm.declarations.attributes import declared_indexes, own_indexes
 from tauraft.limits import SECOND_NS
-from tauraft.server.state_machine import Machine, levels
+from tauraft.server.state_machine import Machine
 from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.kv.transaction import Transaction
@@ -149,7 +149,7 @@ class LedgerCallers:
         installed = min(max(one[1] for one in machine.registry.supported() if one[0] == NAME) for machine in machines)
         machine = max(machines, key=lambda machine: machine.applied_index)
         ledger: Any = machine._fsms[NAME]
-        if ledger.version < installed and machine.level >= levels.MIGRATES:
+        if ledger.version < installed:
             return f"version {installed} of the ledger is not active: {machine.system.trials.get(NAME)}"
         if machine.paused or machine.system.postponed:
             return f"the ledger is still paused: {machine.system.migrations.get(NAME)}"
