@@ -65,7 +65,7 @@ def committed(node: SimulatedNode, after: int) -> Counter[str]:
 
 
 def damage_last_record(files: MemoryFileSystem) -> None:
-    paths = [f"/node/log/{name}" for name in files.list_directory("/node/log")]
+    paths = [f"/node/log/{name}" for name in files.list_directory("/node/log") if name.endswith(".segment")]
     path, end = max((path, end) for path in paths if (end := len(read_whole(files, path).rstrip(b"\0"))))
     for offset in (end - 20, end - 21):  # one of the two may be a sector's marker byte
         files.flip(path, offset)

@@ -48,7 +48,7 @@ class LogDisk(MemoryFileSystem):
         return log
 
     def segments(self) -> list[int]:
-        return [int(name.removesuffix(".segment")) for name in self.list_directory("/log")]
+        return [int(name.removesuffix(".segment")) for name in self.list_directory("/log") if name.endswith(".segment")]
 
 
 def path_of(number: int) -> str:

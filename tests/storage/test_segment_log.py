@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -234,6 +235,56 @@ def test_a_missing_segment_is_named() -> None:
         open_log(files)
     assert "Nothing was changed" in str(caught.value)
     assert files.list_directory("/log") == before
+
+
+def newest_segment(files: FileSystem) -> str:
+    paths = (f"/log/{name}" for name in files.list_directory("/log") if name.endswith(".segment"))
+    return max(path for path in paths if any(read_whole(files, path)))
+
+
+def test_a_missing_last_segment_makes_the_tail_suspect_until_it_is_confirmed() -> None:
+    files = MemoryFileSystem()
+    rolled_log(files)
+    files.unlink(newest_segment(files))
+    assert open_log(files)[1].is_tail_suspect
+    log, recovered = open_log(files)
+    assert recovered.is_tail_suspect
+    log.confirm_tail()
+    files.reboot()
+    assert open_log(files)[1] == replace(recovered, is_tail_suspect=False)
+
+
+def test_a_missing_last_segment_is_noticed_after_a_torn_write() -> None:
+    files = MemoryFileSystem()
+    open_log(files)[0].append(make_entries(1, 1))
+    log, _ = open_log(files)
+    log.append(make_entries(2, 2))
+    file = files.open(FIRST)
+    file.truncate(used(files) - 5)
+    log, recovered = open_log(files)
+    assert (recovered.last_index, recovered.is_tail_suspect) == (1, False)
+    log.append(make_entries(2, 2))
+    files.unlink(newest_segment(files))
+    assert open_log(files)[1].is_tail_suspect
+
+
+def test_a_missing_last_segment_is_noticed_although_a_power_cut_has_lost_the_index() -> None:
+    files = MemoryFileSystem()
+    rolled_log(files)
+    files.reboot()
+    assert not open_log(files)[1].is_tail_suspect
+    files.unlink(newest_segment(files))
+    assert open_log(files)[1].is_tail_suspect
+
+
+def test_compaction_deletes_the_file_that_marks_a_segment_as_sealed() -> None:
+    files = MemoryFileSystem()
+    rolled_log(files)
+    files.reboot()
+    log, _ = open_log(files)
+    assert "0000000001.sealed" in files.list_directory("/log")
+    log.compact_prefix(log.last_index)
+    assert all(name.endswith(".segment") for name in files.list_directory("/log"))
 
 
 def test_must_exist_refuses_to_create_a_missing_log() -> None:

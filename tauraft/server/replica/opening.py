@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tauraft.core import HardState, HardStateLost, Membership, Raft, RaftConfig, SnapshotMeta
+from tauraft.core import HardState, HardStateLost, Member, Membership, Raft, RaftConfig, SnapshotMeta
 from tauraft.errors import DataDirectoryError
 from tauraft.server.replica.clock import ClusterClock
 from tauraft.server.replica.replica import Replica
 from tauraft.server.replica.replica_config import ReplicaConfig
 from tauraft.server.replica.snapshots.mover import SnapshotMover
-from tauraft.server.replica.stored_log import StoredLog, has_membership_change, last_membership
+from tauraft.server.replica.stored_log import StoredLog, last_membership
 from tauraft.server.sql.history import HistoryFiles, seal_lines
 from tauraft.server.sql.recorder import MAX_MEMORY_BYTES, Recorder
 from tauraft.server.state_machine import Machine, PluginErrors, RefusedTimers
@@ -86,19 +86,24 @@ def open_replica(
             "nothing was touched: move the namespace's folder away, and start again to rejoin as a new member"
         )
     hard_state: HardState = recovered.hard_state
-    if snapshot.index > recovered.last_index or store.term(snapshot.index) != snapshot.term:
+    is_log_behind = snapshot.index > recovered.last_index or store.term(snapshot.index) != snapshot.term
+    if recovered.is_tail_suspect and (
+        _is_only_voter(record.me, snapshot.membership if is_log_behind else last_membership(store, snapshot))
+    ):
+        raise DataDirectoryError(
+            "the last record of the log is damaged, or its last segment file is missing. Acknowledged writes may be "
+            "lost, and the log names no other voter that has a copy; nothing was touched.\n"
+            "  - To keep the earlier writes and raise the fencing tokens, stop all members and run `tauraft recover`. "
+            "A learner may have more of the log, which `tauraft recover --dry-run` shows.\n"
+            "  - If the other members have a leader, run `tauraft set-aside` here instead."
+        )
+    if is_log_behind:
         # The previous process crashed after it stored a snapshot, but before it reset the log to that snapshot. Reset
         # the log now. Any entries after the snapshot's index are discarded too: the log does not contain the snapshot's
         # last entry, so they were never committed.
         if snapshot.term > hard_state.term:
             hard_state = HardState(snapshot.term)
         store.reset_at(snapshot, hard_state)
-    if recovered.is_tail_suspect and was_alone and not has_membership_change(store, store.first_index - 1):
-        raise DataDirectoryError(
-            "the last record of the log is damaged. It may hold an acknowledged write, and no other voter has a "
-            "copy; nothing was touched. Start with a new data_dir, and keep this one: its snapshots are readable "
-            "Parquet files"
-        )
     log = StoredLog(store, snapshot)
     if machine.receipts.third_party and snapshot.membership.all_members() == {record.me}:
         log.hidden_through = snapshot.index  # the plugin may have been edited since (SAFETY 100)
@@ -141,6 +146,10 @@ def open_replica(
             snapshots.missing
         )  # it still votes, as when a log entry needs a missing plugin (docs/internals/releases.md)
     return replica
+
+
+def _is_only_voter(me: Member, membership: Membership) -> bool:
+    return membership.voters | membership.outgoing == {me}
 
 
 def make_recorder(machine: Machine, snapshots: SnapshotMover, record: MemberRecord, parts: ReplicaConfig) -> Recorder:

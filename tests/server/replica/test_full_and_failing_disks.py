@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 import trio
 
+from tauraft.core import Member, MembershipChange, Step, StepKind
 from tauraft.errors import DataDirectoryError, Suspended, TauraftError, Unavailable
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.log_store import StorageFailed, StorageFull, failure
@@ -313,6 +314,23 @@ async def test_a_leader_sends_again_what_a_follower_lost_after_acknowledging_it(
 
 
 @pytest.mark.simulation(seed=11, replicas=1)
+async def test_a_lone_voter_with_a_learner_refuses_to_start_with_a_damaged_tail(world: World) -> None:
+    await start(world)
+    (node,) = world.nodes
+    world.may_stop = lambda node, error: True
+    async with world.client(ttl_s=60) as client:
+        await client.opened()
+        assert node.replica is not None
+        node.replica.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, Member("learner", 1)),)))
+        await client.submit(Put("acknowledged", b"x" * 8_000))
+    await node.cut_power()
+    damage_tail(node)
+    node.start()
+    await world.wait_until(lambda: not node.is_running)
+    assert "A learner may have more of the log" in repr(node.stopped_by)
+
+
+@pytest.mark.simulation(seed=11, replicas=1)
 async def test_a_lone_voter_with_a_damaged_tail_refuses_to_start_and_names_the_remedy(world: World) -> None:
     await start(world)
     (node,) = world.nodes
@@ -327,4 +345,4 @@ async def test_a_lone_voter_with_a_damaged_tail_refuses_to_start_and_names_the_r
     error: BaseException | None = node.stopped_by
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    assert isinstance(error, DataDirectoryError) and "Start with a new data_dir" in str(error)
+    assert isinstance(error, DataDirectoryError) and "`tauraft recover`" in str(error)
