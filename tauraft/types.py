@@ -123,8 +123,8 @@ class Status:
     to its active version. ``level`` is the cluster's feature level, which determines how log entries are applied. It
     rises once all members run a tauraft version that supports a higher level.
 
-    ``failures_tolerated`` is how many more voters can fail without stopping writes, or None if the node runs version
-    0.3.0 or earlier. A voter that lacks a plugin does not add to this number, because it can block an election.
+    ``failures_tolerated`` is how many more voters can fail without stopping writes. A voter that lacks a plugin does
+    not add to this number, because it can block an election.
 
     ``stop_reserved_s`` is how much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it
     has no reservation.
@@ -150,8 +150,8 @@ class Status:
     warnings: tuple[str, ...] = ()
     plugins: Mapping[str, int] = field(default_factory=dict)
     level: int = 1
-    failures_tolerated: int | None = None
-    used_bytes: int | None = None  # the size of the state (see ``Quota``), or None if an older node does not report it
+    failures_tolerated: int = 0
+    used_bytes: int = 0  # the size of the state (see ``Quota``)
     quota_bytes: int | None = None  # None if there is no quota
     stop_reserved_s: float = 0.0
     backup_age_s: float | None = None  # the age of the newest automatic backup, or None if the node knows of none

@@ -10,8 +10,8 @@ The tree follows ZooKeeper's rules:
 - The changes in one ``Write`` are atomic.
 - Paths are absolute and have no trailing slash, and "/" always exists.
 
-A *connection* is the tauraft session through which a ZooKeeper session is used. Below cluster level 5 there are no
-ZooKeeper sessions, and an ephemeral znode belongs to the connection itself.
+A *connection* is the tauraft session through which a ZooKeeper session is used. In a log below cluster level 5,
+there are no ZooKeeper sessions, and an ephemeral znode belongs to the connection itself.
 
 Znodes have no ACLs, because tauraft controls access with the cluster's secret keys.
 

@@ -45,12 +45,10 @@ def readers_of(table: TableName[Any, Any]) -> tuple[RowReader, ...]:
 def choose_reader(readers: tuple[RowReader, ...], layouts: TableLayouts | None) -> RowReader | str:
     """Return the reader for rows with these ``layouts``, or the reason why there is none.
 
-    ``layouts`` is None if the replica has not reported any.
+    ``layouts`` is None for the table of a bundled plugin, whose row type is always the table's own.
     """
     if layouts is None:
-        if len(readers) == 1:
-            return readers[0]
-        return "the member runs tauraft 0.4.0 or earlier, which does not report which of the row types it has"
+        return readers[0]
     exact = [reader for reader in readers if reader.layouts == layouts]
     fitting = exact or [reader for reader in readers if not reader.difference(layouts)]
     return fitting[0] if fitting else readers[0].difference(layouts)

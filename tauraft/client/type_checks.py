@@ -53,7 +53,7 @@ class TypeChecks:
                 self.differences[types] = found
 
     def refused(self, number: int) -> None:
-        """Forget a request that failed, as it does on a replica that runs tauraft 0.4.0 or earlier."""
+        """Forget a request that failed."""
         self._unanswered.pop(number, None)
 
     def unreadable(self, types: Types, payload: bytes) -> errors.TauraftError | None:

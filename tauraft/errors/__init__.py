@@ -128,13 +128,8 @@ class Refused(TauraftError):
     error's class, it gets the nearest base class that it has imported, with the same code, message and attributes.
     Likewise, an unknown enum arrives as its value, and an unknown dataclass as a dict.
 
-    Two limits apply while the client or any member runs tauraft 0.3.0 or earlier:
-
-    - An attribute arrives only if the error's class lists its name in the class variable ``wire_attributes``.
-    - The error keeps its class only if its code is the class name in kebab-case: ``out-of-stock`` for ``OutOfStock``.
-
-    In every version, an attribute that is listed in ``wire_attributes`` arrives simplified: a dataclass becomes a dict,
-    and a list becomes a tuple.
+    An attribute that the error's class lists in the class variable ``wire_attributes`` arrives simplified: a dataclass
+    becomes a dict, and a list becomes a tuple.
     """
 
     def __init__(self, code: str, message: str = "", **attributes: Any) -> None:
@@ -243,8 +238,6 @@ class QuotaExceeded(_Coded):
     - ``once`` returns stored results, and work that has begun can store its result. Beginning the work is refused, and
       so is waiting for another caller's result.
     - Opening a gate, or counting a latch down for the first time, works only if a caller is waiting.
-
-    A client that runs tauraft 0.3.0 or earlier raises ``Refused`` with the code ``quota-exceeded`` instead.
     """
 
     quota_bytes: int = 0

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import Any, Final
+from typing import Any
 
 from tauraft.types import Member, Quota, Status, StopVerdict, TableUsage
-
-_LATER_FIELDS: Final = ("label", "health", "health_reason", "is_ready", "lag_bytes", "lag_s")
 
 
 def member_of(told: Mapping[str, Any]) -> Member:
@@ -18,8 +16,12 @@ def member_of(told: Mapping[str, Any]) -> Member:
         role=told["role"],
         host=told["host"],
         is_leader=told["is_leader"],
-        # A node with an earlier tauraft version does not send all of these fields.
-        **{name: told[name] for name in _LATER_FIELDS if name in told},
+        label=told["label"],
+        health=told["health"],
+        health_reason=told["health_reason"],
+        is_ready=told["is_ready"],
+        lag_bytes=told["lag_bytes"],
+        lag_s=told["lag_s"],
     )
 
 
@@ -34,9 +36,8 @@ def status_of(told: Mapping[str, Any]) -> Status:
     known |= {
         "members": members,
         "leader": next((member for member in members if member.is_leader), None),
-        "warnings": tuple(told.get("warnings", ())),
-        "old_versions_needed_by": {name: tuple(ids) for name, ids in told.get("old_versions_needed_by", {}).items()},
-        "holder_pid": told.get("holder_pid", 0),
+        "warnings": tuple(told["warnings"]),
+        "old_versions_needed_by": {name: tuple(ids) for name, ids in told["old_versions_needed_by"].items()},
     }
     return Status(**known)
 

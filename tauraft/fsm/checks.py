@@ -5,7 +5,7 @@ where ``check`` takes the value and the field's name. A wrong type raises ``Type
 ``InvalidArgument``. The state machines rely on these checks.
 
 A float field that is checked by ``check_seconds``, such as one of type ``Seconds`` or ``Duration``, also accepts a
-``timedelta``. It is stored and sent as seconds, so handlers and older members see only floats.
+``timedelta``. It is stored and sent as seconds, so handlers see only floats.
 
 To accept a ``timedelta`` in the methods of a handle, use ``check_timeout``, ``check_patience``, ``check_ttl`` or
 ``as_seconds`` from ``tauraft.handle``.

@@ -1,6 +1,7 @@
 """Maps current error messages to the wording that releases up to 0.3.0 use (``tauraft.fsm.wording``).
 
-Error messages are part of the replicated state, and older members produce exactly these texts. Never edit them.
+Error messages are part of the replicated state, and a replay of an old log must produce exactly these texts.
+Never edit them.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from tauraft.util.names import check_namespace
 
 MAX_HOURS: Final = 1e6
 # A token without an expiry gets a random one after the year 30,000. It then differs from all earlier tokens of its name,
-# which may have been revoked, and older tauraft versions still accept it.
+# which may have been revoked.
 _FAR_FUTURE_S: Final = range(9 * 10**11, 10**12)
 
 

@@ -39,8 +39,7 @@ from tauraft.limits import (
 )
 from tauraft.records import dataclass, transient
 
-# The supported protocol versions, newest first. Versions are only ever added, so that each tauraft version can talk to
-# all earlier ones.
+# The supported protocol versions, newest first. The newest one of the previous release must be among them.
 PROTOCOLS: Final = (1,)
 MAX_TEXT_BYTES: Final = 4096
 MAX_SECRET_BYTES: Final = 64
@@ -313,8 +312,7 @@ class Gone:
 class Response:
     """The reply to a query or call. For a query, ``now_ns`` is the cluster time at which it was answered.
 
-    If ``request`` is the id of a watch, ``data`` has the ``TableLayouts`` of the events that follow. Clients that run
-    tauraft 0.4.0 or earlier ignore that message.
+    If ``request`` is the id of a watch, ``data`` has the ``TableLayouts`` of the events that follow.
     """
 
     request: int

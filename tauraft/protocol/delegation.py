@@ -110,8 +110,7 @@ class AuthorizeFor(Query[None], fsm=SYSTEM, level=3):
 
     The query changes nothing. It fails with ``Refused`` if the caller lacks permission.
 
-    tauraft's own gateways do not send it. It must remain decodable, because a leader of tauraft 0.4.0 admits any part
-    of a command that it can decode, so a log may contain it.
+    tauraft's own gateways do not send it. It must remain decodable, because a log of tauraft 0.4.0 may contain it.
     """
 
     peer_id: str

@@ -17,5 +17,5 @@ TOO_EARLY: Final = b"too early"
 # replica does not report it as waiting, because the client would take that to mean that it has run.
 BACKGROUND_NS: Final = 1 << 62
 # The ``Submit.wait_ns`` of an automatic renewal, which the leader proposes ahead of other commands. To a state machine,
-# and to a leader of 0.5.0 or earlier, it is only a long timeout.
+# it is only a long timeout.
 RENEWAL_NS: Final = BACKGROUND_NS + 1

@@ -56,7 +56,7 @@ def table_of(columns: Sequence[str], types: Sequence[str], rows: Sequence[Sequen
         raise ModuleNotFoundError(
             "an Arrow table needs pyarrow, which is not installed: pip install pyarrow", name="pyarrow"
         ) from error
-    kinds = types or [""] * len(columns)  # nodes with an older tauraft version do not send the types
+    kinds = types or [""] * len(columns)  # a program may build ``Rows`` without types
     arrays = [
         _array(pyarrow, kind, [row[place] for row in rows])
         for place, kind in zip(range(len(columns)), kinds, strict=True)

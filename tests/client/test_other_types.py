@@ -19,7 +19,7 @@ from tauraft.fsm.packing import pack_bytes
 from tauraft.handle import Frame, State
 from tauraft.keys import Rank
 from tauraft.protocol.calls import COMPARE_TYPES
-from tauraft.server.service import command_service, watch_service
+from tauraft.server.service import command_service
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.testing.rolling_upgrade import restart_with
 
@@ -202,12 +202,6 @@ def test_layouts_are_sent_once_and_never_for_bundled_plugins(monkeypatch: pytest
         assert len(calls) == 1
 
 
-def test_a_member_that_does_not_know_the_comparison_still_serves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(command_service, "COMPARE_TYPES", None)  # as in tauraft 0.4.0
-    with SimulatedCluster(replicas=1, plugins=[release(Usage(8, 1), Usage)]) as cluster:
-        assert SENDS["command"](cluster.client(), Usage) == Usage(8, 1)
-
-
 def gate(colour: Any) -> Any:
     """Return a state machine whose command ``Wait`` is answered with RED by a timer, 5 s later."""
     wait, open_ = message("Wait", Command[colour]), message("Open", Command[None])
@@ -329,22 +323,6 @@ def test_a_watch_with_only_the_new_type_gets_events_from_the_upgrade_on() -> Non
             while isinstance(event := watch.next(5), State) and not event.rows:
                 pass
             assert last_row(event) == Swapped(total=8, free=1)
-
-
-def test_a_watch_with_several_row_types_does_not_guess_if_the_member_reports_none(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(watch_service, "is_bundled", lambda name: True)  # no table has layouts, as in tauraft 0.4.0
-    with SimulatedCluster(replicas=1, plugins=[First]) as cluster:
-        client = cluster.client()
-        client.submit(Join(1))
-        with client.watch(OLD, with_state=True) as watch:
-            assert last_row(watch.next(5)) == Usage(8, 1)
-        with (
-            client.watch(BOTH, with_state=True) as watch,
-            pytest.raises(errors.InvalidCommand, match=r"0\.4\.0 or earlier"),
-        ):
-            watch.next(5)
 
 
 def test_a_watch_on_a_range_ends_when_an_upgrade_changes_the_key_type_and_the_member_goes_on() -> None:

@@ -30,8 +30,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(restorer, "CLAIM_S", 0.01)
+def url(tmp_path: Path) -> Path:
     (tmp_path / "backups").mkdir()
     return tmp_path / "backups"
 

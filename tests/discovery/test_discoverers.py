@@ -95,7 +95,7 @@ def test_another_host_that_shares_the_directory_keeps_its_record(
 
 
 def test_a_record_that_somebody_removed_is_written_again(tmp_path: Path) -> None:
-    """A cleaner of temporary files may remove the record, and so may an older tauraft version in another container."""
+    """A cleaner of temporary files may remove the record."""
     own = LocalHostDiscoverer(tmp_path / "d")
 
     async def story() -> None:

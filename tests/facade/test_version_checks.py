@@ -16,7 +16,6 @@ from tauraft.facade import version_checks
 from tauraft.fsm import FSM, Context, Table, answers, applies
 from tauraft.protocol.calls import PLUGIN_VERSION
 from tauraft.server.replica.maintenance.upgrades import Upgrades
-from tauraft.server.service import command_service
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tests.cluster.harness import ROOT
 from tests.polling import wait_until
@@ -173,13 +172,6 @@ def test_cancelling_a_start_that_waits_stops_the_node(node, polls):
 
     trio.run(main)
     assert cluster.state == "stopped"
-
-
-@slow
-def test_a_node_that_lacks_the_call_neither_delays_nor_fails_a_program(node, polls, monkeypatch):
-    monkeypatch.setattr(command_service, "PLUGIN_VERSION", None)  # as in tauraft 0.6.0
-    with node(First, Second) as cluster:
-        assert cluster.submit(Second.run()) == 1
 
 
 @slow

@@ -42,7 +42,7 @@ async def test_a_connected_peer_learns_when_a_member_starts_and_stops_serving(tm
         await until(lambda: not knows(f"/raft/v1{NAMESPACE}"), "the protocol is withdrawn")
 
 
-async def test_a_dht_that_has_its_own_record_is_still_searched_for_members_of_every_release() -> None:
+async def test_a_dht_that_has_its_own_record_is_still_searched_under_both_keys() -> None:
     from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
 
     from tauraft.server.mesh.directory import Directory
@@ -55,7 +55,7 @@ async def test_a_dht_that_has_its_own_record_is_still_searched_for_members_of_ev
         assert await first.advertise()
         await first.look_up(lambda listed: None)
         assert await second.advertise()
-        assert await KadDHT(c, DHTMode.CLIENT).provide(NAMESPACE)  # as tauraft 0.4.0 does
+        assert await KadDHT(c, DHTMode.CLIENT).provide(NAMESPACE)  # under only one of the keys
         await until(lambda: server.provider_store.size() == 5, "the server has the records")
         reports: list[dict[str, Any]] = []
         await first.look_up(reports.append)

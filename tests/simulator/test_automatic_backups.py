@@ -535,24 +535,6 @@ async def test_a_folder_without_claims_is_restored_at_once(world: World) -> None
         assert await restored_value(world) == b"1"
 
 
-@pytest.mark.parametrize(("request_s", "later_s"), [(0.01, 0.5), (0.5, 3)])
-@pytest.mark.simulation(seed=1, replicas=1)
-async def test_a_restore_gives_way_to_a_node_that_signs_without_a_bid(
-    world: World, request_s: float, later_s: float
-) -> None:
-    storage = await stopped_cluster(world)
-    storage.delay_s, mark = lambda: request_s, storage.files[SIGN_FILE]
-
-    async def sign_late() -> None:
-        await world.wait_until(lambda: storage.files[SIGN_FILE] != mark)
-        await trio.sleep(later_s)
-        storage.files[SIGN_FILE] = old_sign(OTHER, 9)
-
-    await replace_cluster(world)
-    world.nursery.start_soon(sign_late)
-    assert not await restore_on(world.nodes[0])
-
-
 @pytest.mark.simulation(seed=1, replicas=1)
 async def test_a_restore_gives_way_to_a_member_that_has_signed_just_before_its_turn(world: World) -> None:
     storage = await stopped_cluster(world)

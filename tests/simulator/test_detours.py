@@ -171,27 +171,6 @@ async def test_a_client_does_not_escape_the_hooks_of_its_frozen_node(world: Worl
             await client.submit(Put("key", b""), 8)
 
 
-@pytest.mark.simulation(seed=1)
-async def test_a_client_stays_with_an_older_node_because_it_may_have_hooks(world: World) -> None:
-    here = world.nodes[0]
-    here.newest_level = 4
-    await start_members(world)
-    async with standby_of(here, 60) as client:
-        here.pause()
-        with pytest.raises(errors.Unavailable):
-            await client.submit(Put("key", b""), 8)
-
-
-@pytest.mark.simulation(seed=1)
-async def test_a_client_moves_while_another_member_keeps_the_cluster_level_low(world: World) -> None:
-    here, older, _ = world.nodes
-    older.newest_level = 4
-    await start_members(world)
-    async with standby_of(here, 60) as client:
-        here.pause()
-        await client.submit(Put("key", b""), 8)
-
-
 @pytest.mark.parametrize("has_hooks", [True, False], ids=["hooks", "unknown-node"])
 @pytest.mark.simulation(seed=1)
 async def test_a_client_cannot_take_a_name_that_hooks_trust_or_that_no_node_has(world: World, has_hooks: bool) -> None:

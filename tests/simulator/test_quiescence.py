@@ -167,37 +167,6 @@ async def test_one_namespace_that_stops_answering_loses_its_leader_although_its_
     assert others == [one.raft.term for node in world.nodes for one in node.other_replicas]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_old_at_start", [True, False])
-@pytest.mark.simulation(seed=6)
-async def test_a_member_that_drops_the_new_frames_gets_ordinary_heartbeats_and_starts_no_election(
-    world: World, monkeypatch: pytest.MonkeyPatch, is_old_at_start: bool
-) -> None:
-    old: list[SimulatedNode] = []
-    take_frame = Coalescer.take_frame
-
-    def take_unless_old(coalescer: Coalescer, *arguments: Any) -> None:
-        if not any(node.clock is coalescer._clock for node in old):
-            take_frame(coalescer, *arguments)
-
-    monkeypatch.setattr(Coalescer, "take_frame", take_unless_old)
-    if is_old_at_start:
-        world.other_namespaces = 1
-        world.start_all()
-        leader = await world.wait_for_leader()
-        old.append(followers_of(world, leader)[0])
-    else:
-        leader = await become_idle(world)
-        old.append(followers_of(world, leader)[0])
-        await old[0].kill()
-        old[0].start()
-    await world.wait_until(lambda: old[0].is_up and all(one.raft.leader is not None for one in replicas(world)), 1)
-    changes = [one.leader_changes for one in replicas(world)]
-    await trio.sleep(SETTLE_S)
-    assert changes == [one.leader_changes for one in replicas(world)]
-    assert not replica_of(leader)._pacer.is_quiescent
-
-
 @pytest.mark.simulation(seed=12)
 async def test_a_short_stall_of_a_node_brings_no_ordinary_heartbeats(
     world: World, monkeypatch: pytest.MonkeyPatch

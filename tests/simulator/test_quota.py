@@ -301,7 +301,7 @@ def test_doctor_reports_a_full_quota_and_one_that_does_not_protect_the_members(
     used: int, quota: int | None, was_chosen: bool, expected: list[tuple[bool, str]]
 ) -> None:
     facts = {"used_bytes": used, "quota_bytes": quota, "capacity_bytes": 100, "was_chosen": was_chosen}
-    found = list(quota_findings([{"peer_id": "of an earlier release"}, {"peer_id": "a", "quota": facts}]).values())
+    found = list(quota_findings([{"peer_id": "that did not answer"}, {"peer_id": "a", "quota": facts}]).values())
     for finding, (is_urgent, text) in zip(found, expected, strict=True):
         assert finding.is_urgent == is_urgent and text in finding.text
 

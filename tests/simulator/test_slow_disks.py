@@ -108,7 +108,7 @@ def test_leadership_moves_only_once_if_leading_is_what_slows_a_disk(caplog: pyte
 def test_a_slow_leader_stays_unless_a_majority_without_it_is_known_to_be_fast(
     follower: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The silent follower sends no reports, like a member of release 0.3.0."""
+    """The silent follower answers heartbeats, but its reports do not arrive."""
 
     async def story(world: World) -> None:
         async with busy_cluster(world) as (leader, successors):

@@ -124,9 +124,9 @@ async def test_a_stop_while_a_member_waits_for_the_folder_is_a_failure(world: Wo
 async def test_a_node_that_stops_during_its_turn_withdraws_its_bid(world: World) -> None:
     deployment = Deployment(world)
     await stopped_pod(deployment)
+    deployment.storage.delay_s = lambda: 0.5
     [pod] = deployment.start(1, expect=1)
-    await world.wait_until(lambda: b"previous" in deployment.storage.files[SIGN_FILE])
-    assert bids(deployment.storage.sizes)
+    await world.wait_until(lambda: bool(bids(deployment.storage.sizes)))
     await pod.stop_without_leaving()
     assert not bids(deployment.storage.sizes) and pod.namespace.shutdown.failure is None
 
@@ -159,12 +159,13 @@ async def test_a_backup_is_restored_from_a_slow_storage(world: World, request_s:
     assert await deployment.get(pod) == b"old"
 
 
-async def test_a_prolonged_turn_keeps_other_clusters_out(world: World) -> None:
+async def test_a_later_turn_of_a_cluster_is_not_taken_for_an_abandoned_one(world: World) -> None:
     storage = MemoryBackupStorage()
     other = BackupFolder(storage, world.random)
-    async with BackupFolder(storage, world.random).turn("aa") as wait:
+    async with BackupFolder(storage, world.random).turn("aa"):
         await other.read()
-        await wait(2 * SILENCE_S)
+    await trio.sleep(2 * SILENCE_S)
+    async with BackupFolder(storage, world.random).turn("aa"):
         with pytest.raises(Outbid):
             async with other.turn("bb"):
                 pass

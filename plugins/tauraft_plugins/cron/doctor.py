@@ -3,7 +3,8 @@
 No finding is urgent. Operators make upgrades depend on the exit code, and a broken job says nothing about whether the
 cluster can spare a member. The upgrade may even be what repairs the job.
 
-The query ``FindTrouble`` finds the jobs. For a member that lacks it, the check reads the first rows of the tables.
+The query ``FindTrouble`` finds the jobs. If an authorization hook forbids it, the check reads the first rows of the
+tables.
 """
 
 from __future__ import annotations
@@ -33,29 +34,20 @@ def check(client: Client) -> Iterator[Finding]:
     with suppress(TauraftError):
         try:
             trouble = client.query(FindTrouble(MAX_NAMED, MAX_READ), consistency="stale")  # needs no leader
-        except Refused:  # the member is older, or its hook allows only older queries
-            trouble = _ask_older_member(client)
+        except Refused:  # a hook forbids the query
+            trouble = _trouble_in_tables(client)
         yield from _findings(trouble)
 
 
-def served_by_processes(client: Client) -> set[tuple[str, str]]:
-    """Return each (function, place) pair for which a process is registered."""
-    return served(read(client, "crews_of", None), read(client, "members", None))
-
-
 def read(client: Client, table: str, most: int | None = 1, **options: Any) -> list[Row]:
-    """Return up to ``most`` rows of one of cron's tables. A table that the member does not have counts as empty."""
-    try:
-        return fetch_all(fetch_rows(client, f"tauraft_cron_{table}", longest=LONGEST, **options), most)[0]
-    except Refused as refused:
-        if refused.code != "no-such-table":
-            raise
-        return []
+    """Return up to ``most`` rows of one of cron's tables."""
+    return fetch_all(fetch_rows(client, f"tauraft_cron_{table}", longest=LONGEST, **options), most)[0]
 
 
-def _ask_older_member(client: Client) -> Trouble:
-    """Work out the answer from the tables of a member that runs tauraft 0.5.0 or earlier."""
-    tables, available = {table: read(client, table, MAX_READ) for table in TABLES}, served_by_processes(client)
+def _trouble_in_tables(client: Client) -> Trouble:
+    """Work out the answer to ``FindTrouble`` from cron's tables."""
+    tables = {table: read(client, table, MAX_READ) for table in TABLES}
+    available = served(read(client, "crews_of", None), read(client, "members", None))
     for function in tables["functions"][:MAX_LOOKUPS] if len(tables["backlog"]) == MAX_READ else ():
         for reverse in (False, True):  # the backlog is sorted by ``run_on``
             tables["backlog"] += read(client, "backlog", MAX_LOOKUPS, under=(function["key"],), reverse=reverse)

@@ -1,6 +1,7 @@
 """Reads what cron's console page shows, from the state of the connected node, so that the page needs no leader.
 
-Queries say what is wrong with a job. Table rows stand in for them at a moment in the past, and for an older member.
+Queries say what is wrong with a job. Table rows stand in for them at a moment in the past, and if an
+authorization hook forbids the queries.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ MAX_FETCHED: Final = 100
 
 
 class Reader:
-    """Reads cron's tables for one page. A member that runs tauraft 0.4.0 lacks some, which then count as empty."""
+    """Reads cron's tables for one page."""
 
     def __init__(self, view: View) -> None:
         self.view = view
@@ -44,12 +45,7 @@ class Reader:
         return (found[::-1] if reverse else found)[:limit]
 
     async def _read(self, table: str, **options: Any) -> list[dict[str, Any]]:
-        try:
-            return await self.view.rows(f"tauraft_cron_{table}", from_start=True, longest=None, **options)
-        except Refused as refused:
-            if refused.code != "no-such-table":
-                raise
-            return []
+        return await self.view.rows(f"tauraft_cron_{table}", from_start=True, longest=None, **options)
 
     async def row(self, table: str, *key: object, **options: Any) -> Row:
         """Return the first row whose key begins with ``key``, or an empty one."""
@@ -83,10 +79,10 @@ class Reader:
         return None
 
     async def limits(self) -> list[Row]:
-        return await self._all("limits") if await self.row("limits") else []  # an older member lacks the table
+        return await self._all("limits")
 
     async def _ask(self, query: Query[R]) -> R | None:
-        """Return the answer, or None if the page shows the past or the member does not know or allow the query."""
+        """Return the answer, or None if the page shows the past or a hook forbids the query."""
         if self.view.at is None:
             with suppress(Refused):
                 answer: R = await self.view.reach("query", query, consistency="stale")

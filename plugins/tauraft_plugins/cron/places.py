@@ -1,7 +1,8 @@
 """Says where a job may run, and reads from table rows which functions have a process.
 
-``served`` is only for a moment in the past and for older members. Otherwise the state machine's queries decide. The
-state machine uses ``label_of`` and ``place_of`` too, so a change to either is a change of replicated behaviour.
+``served`` is only for a moment in the past, and for callers who may not send the state machine's queries, which decide
+otherwise. The state machine uses ``label_of`` and ``place_of`` too, so a change to either is a change of replicated
+behaviour.
 """
 
 from __future__ import annotations

@@ -133,7 +133,7 @@ async def update_job(
 
 
 async def _updated_earlier(call: Call, name: str, changes: Changes) -> JobInfo:
-    """Answer the retry of an update that reached the cluster below level 5.
+    """Answer the retry of an update that was sent as a ``Put``, because a hook forbids ``Update``.
 
     Such an update was built from the job's options at the time, so a retry builds a different command, which the cluster
     refuses. The retry must not be applied under another id, because it could undo a later change by somebody else.

@@ -1,8 +1,8 @@
 """Builds the answer to the query ``FindTrouble``, which ``doctor`` and the console show.
 
 The state machine decides which jobs have a process, and passes its findings to ``summarise``. It cannot be asked about a
-moment in the past, and members that run tauraft 0.5.0 or earlier lack the query. For these two cases only,
-``trouble_in_rows`` derives the answer from the first rows of cron's tables.
+moment in the past, and an authorization hook may forbid the query. For these two cases only, ``trouble_in_rows``
+derives the answer from the first rows of cron's tables.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ def plan_of(function: str | None, args: Mapping[str, Any] | None, start: datetim
 
 
 def put_command(name: str, schedule: Schedule, policy: Policy, plan: Plan, run_now: bool) -> Declare | Put:
-    """Return the command that creates or replaces a job. A job that needs nothing new also works below level 4."""
+    """Return the command that creates or replaces a job."""
     if plan == NO_PLAN and not run_now:
         return Declare(name, schedule, policy)
     return Put(name, schedule, policy, plan, run_now)

@@ -436,7 +436,7 @@ class Peeked(Item):
     """The answer to ``Peek``: an ``Item`` with one extra field.
 
     ``info`` describes the item that ``Peek`` asked for by ``id``, and is None for a ``Peek`` without an id. In that
-    case, the answer is encoded exactly like an ``Item``, so older clients can read it.
+    case, the answer is encoded exactly like an ``Item``.
     """
 
     info: ItemInfo | None = None
@@ -613,7 +613,7 @@ class ItemRow:
     def status(self) -> ItemStatus:
         """The item's state as shown to users.
 
-        A cancelled item is shown as "cancelled", although it is stored as "purged" so that older clients can read it.
+        A cancelled item is shown as "cancelled", although it is stored as "purged".
         """
         return "cancelled" if self.state == "purged" and self.is_cancelled else self.state
 

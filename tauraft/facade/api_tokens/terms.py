@@ -1,7 +1,6 @@
 """Reads and writes the *terms* of an API token, which are all of its text before the signature.
 
-The terms are ``tauraft.RANK.NAME.EXPIRES``. A limited token adds ``.LIMITS``, which is JSON in base64. Older tauraft
-versions do not recognize that form, so they refuse the token instead of ignoring its limits (SAFETY 74).
+The terms are ``tauraft.RANK.NAME.EXPIRES``. A limited token adds ``.LIMITS``, which is JSON in base64 (SAFETY 74).
 This module also computes signatures, with which ``tauraft.http.tokens`` signs and verifies the terms.
 """
 

@@ -24,8 +24,7 @@ def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:
     answers = [one for one in told if "quota" in one]
     if not answers:
         return found
-    # Prefer the leader's answer, because it has the newest state. Below cluster level 3, each member knows only its own
-    # memory size.
+    # Prefer the leader's answer, because it has the newest state.
     newest = max(answers, key=lambda one: one.get("leader") == one["peer_id"])["quota"]
     capacity_bytes = min(filter(None, [one["quota"]["capacity_bytes"] for one in answers]), default=None)
     used_bytes, quota_bytes = newest["used_bytes"], newest["quota_bytes"]
@@ -48,6 +47,6 @@ def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:
         f"state has {format_size(used_bytes)}",
         "give that member more memory or delete data; a quota below the size of the state would stop all growth at once"
         if is_urgent
-        else "run `tauraft set-quota auto`, which needs cluster level 3, to keep writes from exhausting the memory",
+        else "run `tauraft set-quota auto` to keep writes from exhausting the memory",
     )
     return found

@@ -50,7 +50,7 @@ MOST_AGAIN_AFTER_NS: Final = 250_000_000
 HOLDS_A_SLICE: Final = 1_000
 COMMANDS_A_SLICE: Final = 16
 SWEEP_AT: Final = 1_024
-# How long transactions replace a plugin's command for many holds after a refusal, for example at a lower cluster level.
+# How long transactions replace a plugin's command for many holds after a refusal, for example by a hook.
 FALLBACK_NS: Final = 60_000_000_000
 
 

@@ -10,7 +10,7 @@
 | UUID      | its 16 bytes                           |
 
 Do not simply reword a ``CodecError`` here. Its text can become part of a command's stored answer, which must be
-identical on all replicas, including those that run an older tauraft version. See ``tauraft.fsm.wording``.
+identical in a replay of an old log. See ``tauraft.fsm.wording``.
 """
 
 from __future__ import annotations

@@ -231,8 +231,8 @@ def member_finder(schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
 def _packer(schema: Union, packers: Sequence[Function], *, has_history: bool) -> Function:
     """Return the encoder for a union.
 
-    ``has_history`` means that older tauraft versions rejected some valid values of this union. Until the whole cluster
-    is upgraded (to cluster level 3), the encoder rejects those values too, so that old and new members behave alike.
+    ``has_history`` means that older tauraft versions rejected some valid values of this union. Below cluster level
+    3, the encoder rejects those values too, so that the logs of those versions replay unchanged.
     """
     find = member_finder(schema, packers)
     by_class = {

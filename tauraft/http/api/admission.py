@@ -34,11 +34,8 @@ class RecentTokens:
         """Raise ``Refused`` if this member knows that the delegate's token is revoked, or a hook refuses its name."""
         now_s = anyio.current_time()
         if now_s < self._until_s.get(delegate.token_id, now_s):
-            delegate.can_revoke = True
             return
-        if (denial := await _denial(delegate)) is not None:
-            raise denial
-        if delegate.can_revoke:
+        if await _is_confirmed(delegate):
             if len(self._until_s) >= MAX_REMEMBERED:
                 self._until_s.clear()
             self._until_s[delegate.token_id] = now_s + RECHECK_S
@@ -53,12 +50,13 @@ async def while_authorized(delegate: Delegate, work: Awaitable[T], *, may_change
     denials: list[Refused] = []
 
     async def poll() -> None:
-        denial = None
-        while denial is None:
-            await asyncio.sleep(RECHECK_S)
-            denial = await _denial(delegate)
-        denials.append(denial)
-        scope.cancel()
+        try:
+            while True:
+                await asyncio.sleep(RECHECK_S)
+                await _is_confirmed(delegate)
+        except Refused as denial:
+            denials.append(denial)
+            scope.cancel()
 
     with anyio.CancelScope() as scope:
         polling = asyncio.create_task(poll())
@@ -88,11 +86,15 @@ async def authorized_events(delegate: Delegate, events: AsyncGenerator[T]) -> As
             yield event
 
 
-async def _denial(delegate: Delegate) -> Refused | None:
-    """Return the error if the caller is refused. If the member cannot say, the request's own messages are checked."""
+async def _is_confirmed(delegate: Delegate) -> bool:
+    """Return whether the member confirms the caller's permission. Raises ``Refused`` if it denies the permission.
+
+    If the member does neither, the request's own messages are still checked.
+    """
     try:
         await delegate.check_token(CHECK_TIMEOUT_S)
     except TauraftError as error:
         if isinstance(error, Refused) and error.code in _DENIALS:
-            return error
-    return None
+            raise
+        return False
+    return True

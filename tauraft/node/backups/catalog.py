@@ -56,7 +56,7 @@ class StoredBackup:
 class Sign:
     """A cluster's sign of life. ``nonce`` makes each one differ from all earlier ones.
 
-    tauraft 0.5.0 ignores the fields after ``nonce``, and does not write them.
+    A sign that tauraft 0.5.0 wrote lacks the fields after ``nonce``.
     """
 
     cluster_id: str = ""
@@ -74,19 +74,15 @@ class Sign:
     backup: str = ""  # the name of the backup that has all writes of the stopped cluster; not written up to 0.6.0
     place: str = ""  # the ``place_of`` the folder in which the cluster has signed; not written up to 0.6.0
 
-    def encode(self, previous: Sign | None = None) -> bytes:
-        """Encode this sign. With ``previous``, only tauraft 0.5.0 reads it, and ``decode`` returns ``previous``."""
-        return json.dumps(self._fields() | ({"previous": previous._fields()} if previous else {})).encode() + b"\n"
-
-    def _fields(self) -> dict[str, object]:
-        return {name: getattr(self, name) for name in _SIGN_FIELDS}
+    def encode(self) -> bytes:
+        return json.dumps({name: getattr(self, name) for name in _SIGN_FIELDS}).encode() + b"\n"
 
     @classmethod
     def decode(cls, data: bytes | None) -> Sign:
         """Decode a sign of life. One that is missing, damaged or half written belongs to an unknown cluster."""
         try:
             found = json.loads(data or b"")
-            if "previous" in found:
+            if "previous" in found:  # up to 0.11.0, a node wraps the sign in its own before it claims the folder
                 found = found["previous"]
             revision = found["revision"]
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}

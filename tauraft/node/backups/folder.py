@@ -6,7 +6,7 @@ checks the order of the requests, so change that model first.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from random import Random
@@ -36,7 +36,6 @@ SILENCE_S: Final = 30.0  # a cluster that writes no sign of life for this long c
 POLL_S: Final = 1.0
 SILENT_POLLS: Final = round(SILENCE_S / POLL_S)
 TURN_S: Final = SILENCE_S - 5  # a node gives up its turn before others can disregard its bid
-RENEW_S: Final = 5.0  # the age at which a node that waits during its turn writes another bid
 WITHDRAW_S: Final = 3.0  # how long the withdrawal of a bid may delay a stop
 KEPT_CLAIMS: Final = 100
 PREDECESSORS_PER_CLAIM: Final = 3  # more could make its name too long for a file system
@@ -188,43 +187,26 @@ class BackupFolder:
         return max(self.view.generation + 1, generation_at(own.revision))
 
     @asynccontextmanager
-    async def turn(self, cluster_id: str) -> AsyncIterator[Callable[[float], Awaitable[None]]]:
+    async def turn(self, cluster_id: str) -> AsyncIterator[None]:
         """Keep the nodes of other clusters out of their turns, and read the folder. Raises ``Outbid``.
 
         Each node writes its bid before it lists the others, so of two nodes at least one sees the other's bid.
-        The result is a function that waits for some seconds, and prolongs the turn with further bids.
         """
-        names: list[str] = []
-        url, limit = self.storage.url, trio.CancelScope(deadline=trio.current_time() + TURN_S)
-
-        async def write_bid() -> None:
-            began_s = trio.current_time()
-            names.append(f"bid-{cluster_id}-{self._random.randbytes(8).hex()}")
-            await self.storage.write(names[-1], [b"A node is about to start a cluster.\n"])
-            limit.deadline = began_s + TURN_S
-
-        async def wait(duration_s: float) -> None:
-            until_s = trio.current_time() + duration_s
-            while (renew_at_s := limit.deadline - TURN_S + RENEW_S) < until_s:
-                await trio.sleep_until(renew_at_s)
-                await write_bid()
-            await trio.sleep_until(until_s)
-
+        url, name = self.storage.url, f"bid-{cluster_id}-{self._random.randbytes(8).hex()}"
         try:
-            with limit:
-                await write_bid()
+            with trio.move_on_after(TURN_S) as limit:
+                await self.storage.write(name, [b"A node is about to start a cluster.\n"])
                 found = bids(await self._list())
-                if names[0] not in found:
+                if name not in found:
                     raise StorageProblem(f"the listing of {url} does not show what was just written")
                 if any(owner != cluster_id and not self._is_abandoned(bid) for bid, owner in found.items()):
                     raise Outbid(f"another node is starting a cluster from {url}")
                 # A listing is not atomic, so the first one may have missed both a rival's bid and its claim.
                 await self.read()
-                yield wait
-        finally:
-            for name in names:  # a bid that is left behind holds up the next start
-                with trio.CancelScope(deadline=trio.current_time() + WITHDRAW_S, shield=True):
-                    await self._withdraw(name)
+                yield
+        finally:  # a bid that is left behind holds up the next start
+            with trio.CancelScope(deadline=trio.current_time() + WITHDRAW_S, shield=True):
+                await self._withdraw(name)
         if limit.cancelled_caught:
             raise StorageProblem(f"{url} did not answer a few small requests within {TURN_S:g} s")
 
@@ -268,8 +250,8 @@ class BackupFolder:
             for cutoff in cutoffs:
                 await self.storage.write(cutoff.name, [b"A cluster was replaced when it had reached this revision.\n"])
 
-    async def sign(self, own: Sign, *, is_announcement: bool = False) -> bytes:
-        """Write a sign of life, and return its encoding. An announcement keeps what the last sign said."""
+    async def sign(self, own: Sign) -> None:
+        """Write a sign of life."""
         view = self.view
         encoded = replace(
             own,
@@ -278,9 +260,8 @@ class BackupFolder:
             has_data=own.has_data or view.sign.has_data,
             key_names=self.key_names(),
             place=own.place or place_of(self.storage.location),
-        ).encode(view.sign if is_announcement else None)
+        ).encode()
         await self.storage.write(SIGN_FILE, [encoded])
-        return encoded
 
     async def tidy(self) -> None:
         """Delete move marks, abandoned bids, and the oldest claim if there are too many. A failure is ignored."""

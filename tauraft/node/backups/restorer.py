@@ -43,7 +43,6 @@ from tauraft.util.logs import get_logger
 
 FRESH_S: Final = 3.0  # how long a verdict holds after the poll that produced it
 ASKED_S: Final = 15.0  # how long a node counts as a founder after it has asked for a verdict
-CLAIM_S: Final = 1.0
 LOAD_AGAIN_S: Final = 60.0  # how long to wait before downloading a backup again that could not be loaded
 _UNREACHABLE: Final = "this node forms no cluster until it can see whether there is a backup to restore"
 _WRONG_CLOCK: Final = (
@@ -212,16 +211,9 @@ class Restorer:
         folder, judged = self._folder, self._folder.view
         replaced = {judged.current, self._loaded.backup.cluster_id if self._loaded else ""} - {"", own.cluster_id}
         predecessors = tuple(sorted(replaced, key=lambda one: one == judged.current))  # the source of the data first
-        async with folder.turn(own.cluster_id) as wait:
+        async with folder.turn(own.cluster_id):
             view = folder.view
             if (view.activity, view.backups) != (judged.activity, judged.backups):
-                return False
-            # A node of tauraft 0.5.0 does not bid, and heeds only the sign. It may have read the sign just before this
-            # write, and its own write may be just as slow.
-            began_s = trio.current_time()
-            written = await folder.sign(own, is_announcement=True)
-            await wait(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
-            if (await folder.read()).encoded_sign != written:
                 return False
             cutoffs = await folder.claim(own, generation, predecessors, self._loaded.backup if self._loaded else None)
         await folder.write_cutoffs(cutoffs)

@@ -144,7 +144,7 @@ class Administration:
         """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
         replica = self._replica
         assert self._services.forward is not None
-        for name in ("peer_id", "to"):  # a leader with tauraft 0.3.0 or earlier accepts only full peer ids
+        for name in ("peer_id", "to"):  # the checks below compare full peer ids
             if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
                 arguments = {**arguments, name: member.peer_id}
         ask = partial(self._services.forward, leader, method, arguments)

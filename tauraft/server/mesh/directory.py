@@ -5,7 +5,7 @@ single requests, and ``discovery`` decides when to repeat them.
 
 In a DHT, a member has two keys. The first is the SHA-256 multihash of Taubyte's protocol id, because that is where
 go-libp2p's routing discovery, and therefore Taubyte's client, searches. The second is the name of the namespace, which
-is the only key that tauraft 0.4.0 uses.
+is the only key in a discovery that is not a ``KadDHT``.
 """
 
 from __future__ import annotations

@@ -12,8 +12,7 @@ can thus be rate-limited without slowing down the peers that have one (SAFETY 42
 A successful knock only marks the peer as having a key, for the purpose of such limits. The peer's identity and the
 encryption keys are established afterwards, by the Noise handshake and ``agreement.py``.
 
-The dialler states the priority of its handshake in the first bytes of its nonce, which its proof covers. A listener up
-to tauraft 0.6.0 takes these bytes for random ones.
+The dialler states the priority of its handshake in the first bytes of its nonce, which its proof covers.
 
 A peer may also skip the knock and begin with libp2p's negotiation, whose first byte differs from that of ``KNOCK``.
 Such a peer is treated as unauthenticated.

@@ -134,7 +134,7 @@ async def test_a_claim_extended_to_a_shorter_visibility_is_renewed_in_time() -> 
     ("error", "expected"),
     [
         (None, ["RenewAll"]),
-        (errors.InvalidCommand("the cluster level is too low"), ["RenewAll", "Transaction", "Transaction"]),
+        (errors.InvalidCommand("the plugin lacks the command"), ["RenewAll", "Transaction", "Transaction"]),
         (errors.Unavailable("a retry was refused", outcome="unknown"), ["RenewAll"] * 3),
     ],
 )

@@ -8,7 +8,7 @@ import pytest
 
 from tauraft.errors import Unavailable
 from tauraft.facade.delegate import Delegate
-from tests.http.api.served import Served, new_cluster, serving
+from tests.http.api.served import Served
 
 
 def claimed(api: Served, queue: str, count: int = 1, query: str = "") -> Any:
@@ -89,13 +89,3 @@ def test_a_failed_item_is_returned_with_backoff(api: Served) -> None:
 def test_backoff_and_a_delay_exclude_each_other(api: Served) -> None:
     (claim,) = claimed(api, "both")
     assert api.send("POST", f"/claims/{claim['token']}/nack", {"backoff": True, "delay": 5}).status == 400
-
-
-def test_level_3_refuses_backoff_and_batched_acknowledgements_and_keeps_the_claim() -> None:
-    with new_cluster("/raft/old", max_level=3) as cluster, serving(cluster) as api:
-        (claim,) = claimed(api, "q", query="?details=true")
-        token = claim["token"]
-        for path, body in ((f"/claims/{token}/nack", {"backoff": True}), ("/queues/q/ack", {"tokens": [token]})):
-            assert api.send("POST", path, body).failure == (400, "invalid-command")
-        assert claim["expires_in"] > 0 and api.ok("GET", "/queues")["queues"][0]["claimed"] == 1
-        api.ok("POST", f"/claims/{token}/ack")

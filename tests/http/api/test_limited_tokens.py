@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
@@ -28,8 +27,6 @@ from tests.http.console.visitors import Visitor
 
 LIMITED = create_token(KEY.secret, "tester", prefixes=["mine/"])
 FORBIDDEN = 403, "not-authorized"
-# All that tauraft 0.4.0 accepts as a token.
-RELEASED_FORM = re.compile(r"(tauraft\.(client|operator)\.([A-Za-z0-9_-]{1,64})\.([0-9]{1,12}))\.([0-9a-f]{64})")
 
 
 @dataclass(frozen=True)
@@ -146,13 +143,6 @@ def test_a_token_for_one_namespace_is_refused_in_another_of_the_same_server(api:
         for query in ("", "?namespace=/raft/api", "?namespace=/raft/unknown"):
             assert both.send("GET", f"/counters/c{query}", token=token).failure == FORBIDDEN
         assert both.send("GET", "/counters/c?namespace=/raft/api&namespace=/raft/second", token=token).status == 400
-
-
-def test_an_older_version_recognizes_a_new_token_only_if_it_has_no_limits() -> None:
-    assert RELEASED_FORM.fullmatch(create_token(KEY.secret, "a"))
-    assert RELEASED_FORM.fullmatch(create_token(KEY.secret, "a", ttl=3600))
-    limits: list[dict[str, Any]] = [{"read_only": True}, {"namespace": "/raft/a"}, {"prefixes": ["1"]}]
-    assert not any(RELEASED_FORM.fullmatch(create_token(KEY.secret, "a", **one)) for one in limits)
 
 
 def test_limits_cannot_be_removed_or_replaced() -> None:

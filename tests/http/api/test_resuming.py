@@ -1,4 +1,4 @@
-"""A watch tells its client from where to resume, in a form that EventSource libraries and older clients both accept."""
+"""A watch tells its client from where to resume, in a form that EventSource libraries and plain clients both accept."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli import Target
 from tauraft.cli.commands.key import revoke
-from tauraft.errors import InvalidArgument, InvalidCommand, Refused
+from tauraft.errors import InvalidArgument, Refused
 from tauraft.facade.delegate import Delegate
 from tauraft.http import create_token
 from tauraft.http.api import admission
@@ -64,7 +64,6 @@ def test_the_cluster_refuses_a_revoked_token_that_a_server_has_let_through(
     api: Served, token: str, is_command: bool
 ) -> None:
     caller = Delegate(api.cluster, "http:service", Rank.CLIENT, token_id=Verifier([KEY]).verify(token, 0).token_id)
-    asyncio.run(caller.check_token())
     api.cluster.revoke_token(token)
     request: Any = caller.submit(Put("late", b"")) if is_command else caller.query(Get("late"))
     with pytest.raises(Refused, match="has been revoked"):
@@ -153,12 +152,3 @@ def test_a_token_can_be_revoked_as_it_stands_in_a_header(
     monkeypatch.setattr(Target, "client", lambda *_, **__: nullcontext(api.cluster))
     assert "the API token was revoked" in CliRunner().invoke(revoke, [before + token]).output
     assert api.send("GET", "/counters/c", token=token).failure == REVOKED
-
-
-def test_below_level_4_tokens_work_and_revoking_is_refused(token: str) -> None:
-    with new_cluster(max_level=3) as cluster, serving(cluster) as api:
-        with pytest.raises(InvalidCommand, match="needs cluster level 4"):
-            cluster.revoke_token(token)
-        api.ok("PUT", "/kv/a/1", {"value": "v"}, token=token)
-        limited = create_token(KEY.secret, "service", prefixes=["a/"])
-        assert [api.send("GET", path, token=limited).status for path in ("/kv/a/1", "/kv/b")] == [200, 403]

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tauraft import errors
-from tauraft.protocol.operators import ListSessions, RevokeSession
+from tauraft.protocol.operators import ListSessions
 from tests.http.api.served import OPERATOR, Served, finish, new_cluster, serving
 from tests.polling import wait_until
 
@@ -45,8 +42,3 @@ def test_a_process_whose_session_is_ended_loses_its_lock_at_once_and_opens_a_new
         wait_until(lambda: cluster.session.id not in (0, None, session_id), "the process has a new session")
         assert [one.is_revoked for one in cluster.query(ListSessions(0, 10)).sessions] == [True, False]
         assert cluster.lock("held").locked()
-
-
-def test_ending_a_session_needs_level_4() -> None:
-    with new_cluster("/raft/older", max_level=3) as cluster, pytest.raises(errors.InvalidCommand, match="level 4"):
-        cluster.submit(RevokeSession(1))

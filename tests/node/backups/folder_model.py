@@ -6,7 +6,7 @@ disk. The model has no clock: a wait of 30 s can end at any moment, and the stat
 
 One of two nodes may also bring the disk of a stranger: a cluster that was restored elsewhere and has a higher revision.
 
-The model leaves out Raft, differences among a cluster's members, formation, and nodes of tauraft 0.5.0.
+The model leaves out Raft, differences among a cluster's members, and formation.
 ``ownership_model`` adds keys, manual restores, recoveries, copied folders and changed URLs.
 
     python -m tests.node.backups.folder_model NODES GENERATIONS

@@ -47,10 +47,6 @@ def _gateways(workload: Workload, random: Random) -> list[AsyncClient]:
 async def _is_accepted(gateway: AsyncClient, bearer: Bearer, random: Random) -> bool:
     caller = Delegate(gateway, bearer.name, bearer.rank, token_id=bearer.token_id)
     with trio.move_on_after(3), suppress(errors.TauraftError):
-        # An HTTP server that has accepted the token a moment ago does not ask about it again.
-        other = Delegate(gateway, bearer.name, bearer.rank)
-        await other.check_token()
-        caller.can_revoke = other.can_revoke
         await (caller.submit(Add(COUNTER, 1)) if random.random() < 0.5 else caller.query(Count(COUNTER)))
         return True
     return False

@@ -39,7 +39,7 @@ logger = get_logger("tauraft.client")
 
 PROBE_TIMEOUT_S: Final = 3.0  # This includes the dial.
 LONGEST_PAUSE_S: Final = 8.0
-# A node answers this call without the leader. An older node refuses it, which is an answer too.
+# A node answers this call without the leader.
 _PING: Final = Call(1, CHECKS_ORDER, {})
 
 

@@ -156,14 +156,14 @@ class RollCall:
     async def _answer_of(self, member: Member) -> dict[str, Any]:
         """Ask ``member`` whether an operator is about to stop it, and which other members it cannot reach.
 
-        Return the member's ``own_answer``, or an empty dict if the member does not support this request.
+        Return the member's ``own_answer``, or an empty dict if the member cannot have a reservation.
         """
         health = self._replica.health.members().get(member)
         if self._services.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
             return {}  # a member that lacks a plugin answers no requests, so nobody can have reserved its stop
         try:
             return dict(await self._ask(member, "stop_reservation"))
-        except Refused:  # the member runs tauraft 0.3.0 or earlier, which has no reservations
+        except Refused:  # it has refused the requests for a reservation too
             return {}
 
     async def _ask(self, member: Member, method: str) -> Any:

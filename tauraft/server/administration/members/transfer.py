@@ -46,8 +46,8 @@ async def transfer_leadership(replica: Replica, to: str | None, avoid: Collectio
 async def await_successor(replica: Replica, former: str, wanted: str | None) -> LeaderInfo:
     """Wait until this replica knows the new leader. Call this after asking the leader ``former`` for a transfer.
 
-    The answer from ``former`` does not prove that the transfer is over, because tauraft 0.3.0 and earlier answer as
-    soon as the transfer has started. Raises the same errors as ``transfer_leadership``.
+    The answer from ``former`` can arrive before the first message of its successor. Raises the same errors as
+    ``transfer_leadership``.
     """
 
     def has_ended() -> bool:

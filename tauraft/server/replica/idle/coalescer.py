@@ -5,8 +5,7 @@ once for all of them. Each firing of the shared timer is a *beat*. At each beat,
 ``BriefHeartbeat`` from each idle leader and sends one batch to each peer. The peer's coalescer passes each heartbeat to
 the right replica, and sends the replies back as one batch.
 
-Each batch travels over the connection of one of its namespaces, so transports need no special support. Older tauraft
-versions ignore these batches, so peers that run them get ordinary heartbeats instead.
+Each batch travels over the connection of one of its namespaces, so transports need no special support.
 
 ``quiescence`` decides whether a replica is idle, and handles its heartbeats.
 """
@@ -26,11 +25,8 @@ from tauraft.server.replica import wire
 from tauraft.server.replica.clock import Clock
 from tauraft.server.replica.pacer import IDLE_PACE, Pacer, Timing
 from tauraft.transport.transport import Channel
-from tauraft.util.recent_map import RecentMap
 
 AT_ONCE: Final = 128  # how many replicas are served before other tasks may run; this takes a few milliseconds
-# A peer is assumed to support coalesced heartbeats for this many beats after its last reply.
-LISTENS_FOR_BEATS: Final = 3
 REFUSED: Final = -1  # the value of ``BriefReply.boot`` that refuses a coalesced heartbeat
 
 
@@ -83,8 +79,6 @@ class Coalescer:
         self._replicas: dict[str, CoalescedReplica] = {}
         self._quiescent: dict[str, CoalescedReplica] = {}
         self._is_needed = trio.Event()
-        self._listens_until_ns: dict[str, int] = RecentMap()
-        self._next_probe_ns: dict[str, int] = RecentMap()
 
     @contextmanager
     def serving(self, replica: CoalescedReplica) -> Iterator[None]:
@@ -112,18 +106,6 @@ class Coalescer:
         """
         self._quiescent[replica.namespace] = replica
         self._is_needed.set()
-
-    def probe(self, peer_id: str, channel: Channel, now_ns: int) -> bool:
-        """Return whether the peer recently answered coalesced heartbeats.
-
-        If it did not, send it an empty batch to find out whether it supports them.
-        """
-        if now_ns < self._listens_until_ns.get(peer_id, 0):
-            return True
-        if now_ns >= self._next_probe_ns.get(peer_id, 0):
-            self._next_probe_ns[peer_id] = now_ns + self.interval_ns
-            channel.send(peer_id, wire.pack(wire.HEARTBEATS, []))
-        return False
 
     async def run(self) -> None:
         while True:
@@ -167,7 +149,7 @@ class Coalescer:
         """
         now_ns, replicas = self._clock.monotonic_ns(), self._replicas
         if frame[0] == wire.HEARTBEATS:
-            replies = []
+            replies = []  # an empty batch gets a reply too, for which a leader of tauraft 0.11.0 waits
             for heartbeat in _decode(BriefHeartbeat, wire.items(frame)):
                 replica = replicas.get(heartbeat.namespace)
                 boot = REFUSED if replica is None else replica.hear_heartbeat(sender, heartbeat, now_ns)
@@ -175,7 +157,6 @@ class Coalescer:
             channel.send(sender, wire.pack(wire.REPLIES, [now_ns, self._clock.wall_ns(), replies]))
             return
         monotonic_ns, wall_ns, rows = wire.fields(frame, int, int, list)
-        self._listens_until_ns[sender] = now_ns + LISTENS_FOR_BEATS * self.interval_ns
         for reply in _decode(BriefReply, rows):
             replica = replicas.get(reply.namespace)
             if replica is not None:

@@ -84,8 +84,6 @@ class Quiescence:
         members = {member.peer_id: member for member in sorted(raft.membership.all_members()) if member != raft.me}
         if not self._are_answering(leadership, members):
             return
-        if not all([coalescer.probe(peer_id, self.channel, now_ns) for peer_id in members]):  # noqa: C419 - probes all
-            return
         self._leadership, self._members, self.followers = leadership, members, list(members)
         # Offset the refresh by the random boot id, so that a node's namespaces do not all refresh at the same beat.
         self._last_index, self._refresh_ns = raft.last_index, now_ns + REFRESH_NS - self._boot % (REFRESH_NS // 4)
@@ -203,10 +201,7 @@ class Quiescence:
             self._resume()
 
     def peer_closed(self, now_ns: int) -> None:
-        """Return to ordinary heartbeats for a while after a peer has disconnected.
-
-        The peer may restart with an older tauraft version, which ignores coalesced heartbeats.
-        """
+        """Return to ordinary heartbeats for a while after a peer has disconnected."""
         self._not_before_ns = now_ns + AFTER_REFUSAL_NS
         if self.pacer.is_quiescent:
             self._resume()

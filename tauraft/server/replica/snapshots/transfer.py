@@ -5,7 +5,7 @@ requests for chunks that do not arrive. The sender only answers requests (``wire
 If the receiver gets nothing for ``STALLED_NS``, it abandons the download, and the leader repeats its offer.
 
 The window adapts to the network. Any fixed size would be too small for a high latency, or too large for a low
-bandwidth. Streaming the whole snapshot would be simpler, but older tauraft versions would still need the chunks.
+bandwidth.
 
 A leader offers a snapshot when a member needs compacted entries, or when a member asks for one (``compaction``). The
 leader is not told when the last chunk has arrived. It keeps each offered snapshot open until the member has been silent

@@ -1,7 +1,7 @@
 """Lets a member close the sessions of its exited clients while it forwards their requests to another member.
 
 The member that forwards the requests is the *relaying member*, and the member that receives them is the *target*. The
-relaying member connects like an ordinary client, so the target can run any tauraft version.
+relaying member connects like an ordinary client.
 
 Only the relaying member can tell that a client has exited. Each client process holds a file lock while it lives, and a
 *presence id* names that lock (``storage.presence``). This module implements both sides of two calls to the target
@@ -11,9 +11,6 @@ Only the relaying member can tell that a client has exited. Each client process 
 - ``HOST_SESSIONS`` closes the listed sessions, and returns the open sessions with their presence ids.
 
 Both calls need a member key, and concern only sessions that the relaying member has opened for its own host.
-
-A target that runs tauraft 0.3.0 or earlier refuses both calls as unknown. With such a target, the sessions of an exited
-process last until their TTL expires.
 
 A local client whose node does not answer makes a third call, ``ACT_FOR_NODE``, on a connection of its own. That
 connection then counts as one that the node relays, except that it can make none of these calls (SAFETY 97).
@@ -121,7 +118,7 @@ class MemberCalls:
         The list of sessions comes from the remote member. Call ``probe`` first, which waits until that member is up to
         date, or the list may be incomplete.
 
-        Return False if the remote member refuses the call, as tauraft 0.3.0 and earlier do.
+        Return False if the remote member refuses the call.
         """
         dead: list[int] = []
         while (sessions := await self._host_sessions(dead)) is not None:

@@ -29,7 +29,6 @@ from tauraft.server.service.relay.calls import answer_relay_call
 from tauraft.server.service.relay.link import RelayedLink
 from tauraft.server.service.relay.route import RelayRoute
 from tauraft.server.service.requests import asked_by
-from tauraft.server.state_machine import levels
 from tauraft.transport.transport import MessageStream, Transport
 
 # Requests wait this many election timeouts for a relay target before they are refused. If this member was the leader,
@@ -153,8 +152,7 @@ class Relay:
 
     def _may_act_for(self, node: str) -> bool:
         """Return whether a client can take the peer id ``node`` without evading the hooks here or there (SAFETY 97)."""
-        row = self._replica.machine.system.replicas.get(node)
-        return self._authority is None and row is not None and levels.newest_of(row.supported) >= levels.ALLOWS_DETOURS
+        return self._authority is None and node in self._replica.machine.system.replicas
 
     # The callbacks of ``RelayRoute`` (see ``RouteUser``).
 

@@ -53,7 +53,6 @@ async def use_a_revoked_token(stage: Stage) -> None:
     assert parts is not None
     async with stage.program() as (_, gateway):
         caller = Delegate(gateway, "leaked", Rank.CLIENT, token_id=parts[0].token_id)
-        await caller.check_token()
         await gateway._caller.call("revoke_api_token", {"token_id": parts[0].token_id}, None)
         with suppress(errors.TauraftError):
             await caller.submit(Add("of-tokens", 1))
