@@ -435,8 +435,8 @@ def broken_by(today: Collection[str], release: Iterable[str]) -> list[str]:
         if line.startswith(("call ", "command ")):
             if _name(line) not in calls:
                 broken.append(line)
-            elif why := _refuses(calls[_name(line)], line):
-                broken.append(f"{line}: {why}")
+            else:
+                broken += dict.fromkeys(f"{_name(line)}: {why}" for why in _refusals(calls[_name(line)], line))
         elif not line.startswith("needs ") and line not in today:
             broken.append(line)
     for line in today:
@@ -451,8 +451,8 @@ def _name(line: str) -> str:
     return line.partition("(")[0]
 
 
-def _refuses(today: str, release: str) -> str:
-    """Return why the signature ``today`` rejects a call that ``release`` allowed, or "" if there is no such call."""
+def _refusals(today: str, release: str) -> Iterator[str]:
+    """Yield each reason why the signature ``today`` rejects a call that ``release`` allowed."""
     new, old = (_signature(line).parameters for line in (today, release))
     kinds = {one.kind for one in new.values()}
     by_place = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
@@ -460,29 +460,29 @@ def _refuses(today: str, release: str) -> str:
     for place, one in enumerate(old.values()):
         if one.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
             if one.kind not in kinds:
-                return f"takes no {'*' if one.kind is Parameter.VAR_POSITIONAL else '**'}{one.name} any more"
+                yield f"takes no {'*' if one.kind is Parameter.VAR_POSITIONAL else '**'}{one.name} any more"
             continue
         by_name = new.get(one.name)
         if one.kind is not Parameter.POSITIONAL_ONLY:
             if by_name is None or by_name.kind is Parameter.POSITIONAL_ONLY:
                 if Parameter.VAR_KEYWORD not in kinds:
-                    return f"has no argument {one.name!r}"
+                    yield f"has no argument {one.name!r}"
+                    continue
             elif one.default is not Parameter.empty and by_name.default is Parameter.empty:
-                return f"needs {one.name!r}"
+                yield f"needs {one.name!r}"
         if one.kind in by_place:
             if place >= len(places):
                 if Parameter.VAR_POSITIONAL not in kinds:
-                    return f"takes {one.name!r} only by its name"
+                    yield f"takes {one.name!r} only by its name"
             elif one.kind is Parameter.POSITIONAL_OR_KEYWORD and places[place].name != one.name:
-                return f"has {places[place].name!r} in the place of {one.name!r}"
+                yield f"has {places[place].name!r} in the place of {one.name!r}"
             elif one.default is not Parameter.empty and places[place].default is Parameter.empty:
-                return f"needs {places[place].name!r}"
+                yield f"needs {places[place].name!r}"
     taken = places[: sum(one.kind in by_place for one in old.values())]
     for one in new.values():
         is_needed = one.default is Parameter.empty and one.kind in (*by_place, Parameter.KEYWORD_ONLY)
         if is_needed and one.name not in old and one not in taken:
-            return f"needs {one.name!r}"
-    return ""
+            yield f"needs {one.name!r}"
 
 
 def _signature(line: str) -> Signature:
