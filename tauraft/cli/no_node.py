@@ -12,7 +12,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from tauraft.errors import DataDirectoryError
-from tauraft.storage.data_dir import encode_namespace, is_held, state_directory, why_halted
+from tauraft.storage.data_dir import encode_namespace, is_held, state_directory, why_halted, why_start_was_refused
 from tauraft.util.user_input import meant
 
 MAX_LISTED: Final = 10
@@ -21,8 +21,8 @@ MAX_LISTED: Final = 10
 def why_no_node(namespace: str, directory: str, *last_remedies: str) -> str:
     """Return a message that lists the remedies, given that no process runs the node in ``directory``."""
     problem = f"no process runs a node of {namespace} in {directory}"
-    if halted := why_halted(directory, namespace):
-        return f"{problem}: {halted}"
+    if cause := why_halted(directory, namespace) or why_start_was_refused(directory, namespace):
+        return f"{problem}: {cause}"
     is_default = os.path.basename(directory) == encode_namespace(namespace) and os.path.dirname(directory) == _root()
     up = shlex.join(["tauraft", "up", namespace, *(() if is_default else ("--data-dir", directory))])
     remedies = [
@@ -41,7 +41,9 @@ def why_no_node(namespace: str, directory: str, *last_remedies: str) -> str:
 
 
 def why_not_served(namespace: str, directory: str) -> str:
-    """Return a message if the node that runs in ``directory`` has only other namespaces, and otherwise ""."""
+    """Return a message if the node that runs in ``directory`` has refused or lacks ``namespace``, and otherwise ""."""
+    if refusal := why_start_was_refused(directory, namespace):
+        return f"the node in {directory} does not run {namespace}: {refusal}"
     found = sorted(map(_namespace_of, _names_in(directory)))
     if not found or os.path.isdir(os.path.join(directory, encode_namespace(namespace))):
         return ""

@@ -7,8 +7,8 @@ A file is ignored and removed once its process has exited, which means that the 
 with another start time or boot id. A pid cannot be checked from another container. Each process therefore also locks
 its file for as long as it lives, and readers in other containers test that lock instead.
 
-If a node runs in a container with its own network and listens only on loopback, it cannot be reached, and a warning is
-logged.
+If a node runs in a container with its own network and listens only on loopback, it cannot be reached. A new node then
+refuses to found a cluster beside it (``node.founding``), and any other node logs a warning.
 
 Symbolic links, files and directories of other users, and directories that others can write to are never trusted.
 
@@ -73,7 +73,8 @@ class LocalHostDiscoverer:
         self._own: Path | None = None
         self._record = b""
         self._lock: int | None = None  # the descriptor that holds the lock on this node's file
-        self._out_of_reach: set[str] = set()
+        self._out_of_reach: set[str] = set()  # the peers that have been logged as unreachable
+        self._has_seen_unreachable = False  # in the last scan
         self._found: list[Found] | None = None  # the result of the last complete scan
         self._shortages = ShortageLog(_log, "look for other nodes on this host")
         _all.add(self)
@@ -157,13 +158,18 @@ class LocalHostDiscoverer:
             self._found = self._scan()
         return self._found
 
+    def has_unreachable_neighbor(self) -> bool:
+        """Return whether a node is running now that listens only on the loopback of another network namespace."""
+        self.look()
+        return self._has_seen_unreachable
+
     def _scan(self) -> list[Found]:
         """Read the directory. A shortage raises ``OSError``, because an unread file may belong to a running node."""
         names = []
         with _skipping_unreadable():
             if self._is_ours():
                 names = os.listdir(self._directory)  # ``Path.glob`` hides errors
-        found = []
+        found, self._has_seen_unreachable = [], False
         for path in sorted(self._directory / name for name in names if name.endswith(".json")):
             if path == self._own:
                 continue
@@ -200,12 +206,13 @@ class LocalHostDiscoverer:
         if boot != boot_id():
             return None  # the file is from another machine that shares this directory
         if network and network != name_of_space("net") and all(map(_is_on_loopback, addresses)):
+            self._has_seen_unreachable = True
             if path.stem not in self._out_of_reach:
                 self._out_of_reach.add(path.stem)
                 _log.warning(
                     "another node of this namespace uses %s, but it runs in a container with its own network and "
-                    "listens only on loopback. The two nodes cannot reach each other and will form separate "
-                    "clusters; set listen=, peers= and an encryption key on both",
+                    "listens only on loopback. The two nodes cannot reach each other; set listen=, peers= and an "
+                    "encryption key on both",
                     self._directory,
                 )
             return None

@@ -20,7 +20,13 @@ from tauraft.engine.engine import Engine
 from tauraft.facade.caller_core import Host
 from tauraft.keys import Key
 from tauraft.protocol import LeaderIs
-from tauraft.storage.data_dir import default_data_directory, why_halted, why_holder_is_away, why_holder_is_silent
+from tauraft.storage.data_dir import (
+    default_data_directory,
+    why_halted,
+    why_holder_is_away,
+    why_holder_is_silent,
+    why_start_was_refused,
+)
 from tauraft.storage.presence import Presence
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import connect_local
@@ -61,6 +67,7 @@ class SocketHost:
         return (
             why_holder_is_away(self._directory)
             or why_halted(self._directory, self._namespace)
+            or why_start_was_refused(self._directory, self._namespace)
             or self._greetings.reason
         )
 

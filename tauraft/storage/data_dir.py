@@ -10,6 +10,7 @@
                           .share.*    outside Linux, who uses each namespace (``storage.share_files``)
                           socket      where other processes on the host connect to that process
                           <encoded namespace>/{log,snapshots,projection}, and the node's ``member`` record
+                          <encoded namespace>.refused    why the last start formed no cluster (``node.founding``)
 
 ``DataDirectory.prepare`` creates or validates a directory, and any process on the host may call it. ``try_lock`` then
 decides which process runs the node. ``prepare`` raises ``DataDirectoryError``, and leaves the directory untouched, if
@@ -518,6 +519,21 @@ def why_halted(path: str, namespace: str) -> str:
     with suppress(OSError):
         why = read_whole(_files, os.path.join(path, encode_namespace(namespace), HALTED_FILE))
         return f"the replica there has halted for good: {why.decode(errors='replace')}"
+    return ""
+
+
+def refusal_file(path: str, namespace: str) -> str:
+    """Return the file in the data directory ``path`` that says why the node last refused to found a cluster."""
+    return os.path.join(path, f"{encode_namespace(namespace)}.refused")
+
+
+def why_start_was_refused(path: str, namespace: str) -> str:
+    """If the last start of ``namespace`` under ``path`` refused to found a cluster, return a hint for an error message."""
+    folder = os.path.join(path, encode_namespace(namespace))
+    with suppress(OSError):
+        why = read_whole(_files, refusal_file(path, namespace)).decode(errors="replace")
+        if not os.path.exists(os.path.join(folder, "genesis")):  # otherwise a restore has brought a cluster since
+            return f"at its last start, {why}"
     return ""
 
 

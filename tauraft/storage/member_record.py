@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Final
 
 import msgpack
@@ -9,7 +10,7 @@ import msgpack
 from tauraft.core import Member
 from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
-from tauraft.storage.data_dir import HALTED_FILE
+from tauraft.storage.data_dir import HALTED_FILE, encode_namespace
 from tauraft.storage.file_system import FileSystem, read_checked, read_whole, write_atomically, write_checked
 
 FORMAT: Final = 1
@@ -73,6 +74,11 @@ def load_member(files: FileSystem, directory: str) -> MemberRecord | None:
         raise halted(read_whole(files, f"{directory}/{HALTED_FILE}").decode(errors="replace"))
     path = f"{directory}/{MEMBER_FILE}"
     return MemberRecord.decode(read_record(files, path), path) if files.exists(path) else None
+
+
+def has_member(data_dir: str, namespace: str) -> bool:
+    """Return whether ``data_dir`` has a member of ``namespace``, as far as this user may look."""
+    return os.path.exists(os.path.join(data_dir, encode_namespace(namespace), MEMBER_FILE))
 
 
 def save_member(files: FileSystem, directory: str, record: MemberRecord) -> None:

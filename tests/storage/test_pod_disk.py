@@ -1,4 +1,4 @@
-"""Tests the warnings about a data directory that Kubernetes deletes together with its pod."""
+"""Tests how a data directory that is deleted with its pod or container is recognized and reported."""
 
 from __future__ import annotations
 
@@ -48,3 +48,35 @@ def test_the_log_and_doctor_warn_unless_the_replica_is_disposable(
         urgent = [one.text for one in cluster.examine().findings if one.is_urgent and "pod" in one.text]
     assert len(urgent) == (0 if is_disposable else 2)
     assert ("disposable=True" in caplog.text) != is_disposable
+
+
+def root_with(tmp_path: Path, file_system: str) -> str:
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/mountinfo").write_text(MOUNTS.replace("- overlay", f"- {file_system}"))
+    return f"{tmp_path}/"
+
+
+@pytest.mark.parametrize(
+    ("variable", "file_system", "expected"),
+    [
+        ("ECS_CONTAINER_METADATA_URI_V4", "overlay", True),
+        ("K_SERVICE", "overlay", True),
+        ("CLOUD_RUN_JOB", "9p", True),
+        ("DYNO", "ext4", True),
+        ("K_SERVICE", "ext4", False),  # an emulator on a laptop
+    ],
+)
+def test_other_platforms_delete_the_image_but_not_a_volume(
+    tmp_path: Path, variable: str, file_system: str, expected: bool
+) -> None:
+    root = root_with(tmp_path, file_system)
+    assert pod_disk.ends_with_pod("/srv/app", {variable: "1"}, root) == expected
+    assert not pod_disk.ends_with_pod("/srv/claim/app", {variable: "1"}, root)
+
+
+@pytest.mark.parametrize(("file_system", "expected"), [("overlay", True), ("zfs", True), ("ext4", False)])
+def test_docker_deletes_the_image_but_not_a_volume(tmp_path: Path, file_system: str, expected: bool) -> None:
+    root = root_with(tmp_path, file_system)
+    (tmp_path / ".dockerenv").touch()
+    assert pod_disk.ends_with_container("/srv/app", {}, root) == expected
+    assert not pod_disk.ends_with_container("/srv/claim/app", {}, root)

@@ -60,11 +60,14 @@ class Node:
 
     def start(self) -> None:
         """Start the node's process and wait until it is ready."""
+        # An explicit timeout lets the first node form the cluster alone, even in a pod or below a tauraft.toml.
+        environment = {**os.environ, "TAURAFT_BOOTSTRAP_TIMEOUT": "2"}
         with open(self.log_path, "a") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-P", "-c", NODE_PROGRAM, import_root(), "--json", "up", NAMESPACE,
                  "--data-dir", self.data_dir, "--preset", "local"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True,
+                env=environment,
             )  # fmt: skip
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
