@@ -27,7 +27,7 @@ from tauraft.cli.groups import CommandGroup
 from tauraft.cli.holding import run_while_held
 from tauraft.cli.http_server import http_options
 from tauraft.cli.listing import Fetch, Listing, fetch_all, fetch_by_name, fetch_rows, paginated, paginated_reader
-from tauraft.cli.output import bytes_to_json, format_table, print_error, print_notice, to_json
+from tauraft.cli.output import bytes_to_json, format_table, make_stdout_private, print_error, print_notice, to_json
 from tauraft.cli.services import long_running
 from tauraft.cli.target import Output, Reader, Seconds, Target, pass_client, pass_target
 from tauraft.cli.watching import (
@@ -44,5 +44,5 @@ __all__ = [
     "CommandGroup", "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all",
     "fetch_by_name", "fetch_rows", "follow_watch", "format_table", "paginated", "pass_client", "pass_target",
     "print_error", "print_notice", "require_leader_option", "row_lines", "run_while_held", "since_option", "state_line",
-    "to_json", "watch_table", "long_running", "http_options", "Reader", "paginated_reader",
+    "to_json", "watch_table", "long_running", "http_options", "Reader", "paginated_reader", "make_stdout_private",
 ]  # fmt: skip

@@ -10,7 +10,7 @@ import math
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from enum import Enum
 from functools import partial
@@ -110,6 +110,14 @@ def print_notice(text: str) -> None:
         click.echo(escaped_result({}, text, sys.stderr), err=True)
     except OSError:  # The disk is full or the reader is gone. The exit code still reports the result.
         discard_output(sys.stderr)
+
+
+def make_stdout_private() -> None:
+    """Call this before you print a secret. If stdout is redirected to a file, only its owner can then read that file."""
+    from tauraft.storage.file_system import make_private
+
+    with suppress(OSError):  # stdout may have no descriptor
+        make_private(sys.stdout.fileno())
 
 
 def discard_output(stream: TextIO) -> None:

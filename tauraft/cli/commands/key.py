@@ -7,12 +7,13 @@ import stat
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import click
 
-from tauraft.cli import Output, Target, pass_client, pass_target, to_json
+from tauraft.cli import Output, Target, make_stdout_private, pass_client, pass_target, to_json
 from tauraft.keys import KEY_BYTES, Invitation, Key, Rank, read_key_file, shown_key_path
+from tauraft.storage.file_system import open_private
 from tauraft.util import system
 
 if TYPE_CHECKING:
@@ -153,6 +154,7 @@ def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str,
         cluster_id = bytes.fromhex(client.status().cluster_id)
     invitation = Invitation(os.urandom(8).hex(), cluster_id, uses, int(time.time() + hours * 3600), peers, not learner)
     token = members.invite(invitation.encode()).encode().decode()
+    make_stdout_private()
     target.show({"join_token": token, "expires_s": invitation.expires_s}, token)
 
 
@@ -214,6 +216,7 @@ def http_token(
     parts = split_token(token)
     assert parts is not None
     expires_s = None if hours is None else parts[0].expires_s
+    make_stdout_private()
     target.show({"token": token, "rank": rank, "name": name, "expires_s": expires_s}, token)
 
 
@@ -238,7 +241,7 @@ def _replace(file: str, keys: tuple[Key, ...]) -> None:
     path = os.path.realpath(file)
     partial, before = f"{path}.partial", os.stat(path)
     try:
-        with open(partial, "xb", opener=_for_owner) as out:
+        with open(partial, "xb", opener=open_private) as out:
             out.write(b"".join(key.encode() + b"\n" for key in keys))
             os.fchown(out.fileno(), before.st_uid, before.st_gid)
             os.fchmod(out.fileno(), stat.S_IMODE(before.st_mode))
@@ -263,14 +266,11 @@ def read_keys(file: str) -> tuple[Key, ...]:
 def _write(file: str, text: bytes) -> None:
     """Write a key to a new file, or to stdout for ``-``. Never overwrite a file, which may be a key's only copy."""
     if file == "-":
+        make_stdout_private()
         click.echo(text)
         return
     try:
-        with open(file, "xb", opener=_for_owner) as out:
+        with open(file, "xb", opener=open_private) as out:
             out.write(text + b"\n")
     except OSError as error:
         raise click.ClickException(f"{file} cannot be written: {error.strerror}") from error
-
-
-def _for_owner(path: str, flags: int) -> Any:
-    return os.open(path, flags | system.O_NOFOLLOW, 0o600)
