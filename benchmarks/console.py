@@ -9,6 +9,7 @@ compares two `tauraft up` processes that run at the same time, one with `--http`
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import statistics
 import subprocess
@@ -24,6 +25,7 @@ from playwright.sync_api import sync_playwright
 
 import tauraft
 import tauraft.http
+from tauraft_primitives.console.messages import Admit, hash_of
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues.messages import Enqueue
 
@@ -44,10 +46,14 @@ def fill(cluster: tauraft.Cluster, locks: int, items: int) -> None:
         cluster.transaction(*(Enqueue("mail", b"a letter of some length") for _ in wanted))
 
 
-def measure_paints(address: str) -> None:
+def measure_paints(cluster: tauraft.Cluster, address: str) -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_context(bypass_csp=True).new_page()  # the CSP would block the script that reads timings
+        code = secrets.token_urlsafe()
+        cluster.submit(Admit(hash_of(code)))
+        page.goto(f"http://{address}/console/enter?code={code}")
+        page.wait_for_url("**/console/")
         for name in PAGES:
             found = []
             for _ in range(OPENED):
@@ -113,7 +119,7 @@ def main(locks: int, items: int, idle: float) -> None:
         held = {sample.name: sample.value for sample in cluster.metrics()}["tauraft_locks_held"]
         click.echo(f"{held:.0f} locks are held; {cluster.queue('mail').stats().ready} items wait")
         with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
-            measure_paints(server.address)
+            measure_paints(cluster, server.address)
 
 
 if __name__ == "__main__":

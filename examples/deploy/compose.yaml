@@ -7,6 +7,10 @@
 #   docker compose exec node1 tauraft -n /raft/app status
 #   curl http://127.0.0.1:8081/readyz
 #
+# To sign in to the console, open the link that this command prints, with the port 8081 instead of 8080:
+#
+#   docker compose exec node1 tauraft -n /raft/app console
+#
 # To upgrade, replace one node at a time. Before each one, wait until the cluster can spare it:
 #
 #   docker compose build
@@ -20,9 +24,11 @@ x-node: &node
   build: {context: ../.., dockerfile: examples/deploy/Dockerfile}
   # Without a limit, each node would size its quota as if it had the whole machine.
   mem_limit: 512m
+  # The console and the JSON API need --http-behind-proxy. It is safe only because the ports below are published on
+  # 127.0.0.1. Put a proxy with TLS in front of them before you publish them on another address.
   command: >-
     up /raft/app --listen 0.0.0.0:4001 --peer node1:4001 --peer node2:4001 --peer node3:4001 --expect 3
-    --http 0.0.0.0:8080
+    --http 0.0.0.0:8080 --http-behind-proxy
   environment:
     TAURAFT_ENCRYPTION_KEY: ${TAURAFT_ENCRYPTION_KEY:?see the first lines of this file}
   restart: unless-stopped

@@ -9,6 +9,12 @@
 # a healthy pod while another one is down. Start a rollout only if this check succeeds, or tauraft-2 itself is down:
 #
 #   kubectl exec tauraft-2 -- tauraft -n /raft/app can-stop --wait 300
+#
+# Port 8080 has no TLS, so it serves only the probes and /metrics. For the console and the JSON API, add
+# --http-behind-proxy to the arguments, and use them only through an Ingress with TLS or through a forwarded port:
+#
+#   kubectl port-forward tauraft-0 8080 &
+#   kubectl exec tauraft-0 -- tauraft -n /raft/app console
 
 apiVersion: v1
 kind: Service

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tauraft.console import Block, ConsolePage, Grid, Search, Since, View, instant, person
-from tauraft_plugins.private_cells import visible_grid
 
 
 def holders_page(name: str, title: str, table: str) -> ConsolePage:
@@ -17,9 +16,7 @@ def holders_page(name: str, title: str, table: str) -> ConsolePage:
         ]
         return [
             Search("Name begins with"),
-            visible_grid(
-                view, Grid(("name", "holder", "held for", "token"), rows, more=holds.more, empty="Nothing is held.")
-            ),
+            Grid(("name", "holder", "held for", "token"), rows, more=holds.more, empty="Nothing is held."),
         ]
 
-    return ConsolePage(name, title, show, is_open=True)
+    return ConsolePage(name, title, show)

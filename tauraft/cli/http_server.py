@@ -35,7 +35,7 @@ def http_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option(
             "--http-behind-proxy",
             is_flag=True,
-            help="Serve the JSON API beyond loopback without TLS, which a proxy provides.",
+            help="Serve the JSON API and the console beyond loopback without TLS, which a proxy provides.",
         ),
         click.option("--http-connections", type=int, metavar="N", help="The limit on open HTTP connections. [256]"),
     )

@@ -46,7 +46,8 @@ def long_running(
         cluster = _cluster_object(target, label, node_options)
         with served(cluster, **http) as server, closed_at_end(cluster), _interrupted_at_end(cluster, interrupt):
             if server is not None:
-                print_notice(f"tauraft: serving the console and /metrics at {server.url}")
+                what = "the console and /metrics" if server.is_protected else "only the health checks and /metrics"
+                print_notice(f"tauraft: serving {what} at {server.url}")
             yield cluster
             if isinstance(cluster, Cluster):
                 with supervised(cluster.check_thread):

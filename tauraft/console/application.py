@@ -1,8 +1,7 @@
 """The console's web application: routing, access control, and live updates of open pages.
 
-Pages that show no stored values are visible to anyone who can connect. The others need a sign-in, which a cookie
-identifies (``tauraft_primitives.console``). Response headers forbid scripts and styles from other origins, and forbid
-embedding the console in another page.
+Every page needs a sign-in, which a cookie identifies (``tauraft_primitives.console``). No code of a page runs for other
+visitors. Response headers forbid scripts and styles from other origins, and forbid embedding the console in another page.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from starlette.routing import Route
 
 from tauraft.console.blocks import Block, Cell, Facts, Link, Note
 from tauraft.console.contributions import pages_of, plotted_metrics_of
-from tauraft.console.frame import FILES, contents, door, framed, moment_of
+from tauraft.console.frame import FILES, contents, door, framed, moment_of, notice
 from tauraft.console.html import ROOT, Location, Writer
 from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
@@ -76,8 +75,7 @@ class Console:
         plugins = getattr(getattr(cluster, "options", None), "plugins", ())
         self._pages = pages_of(plugins, self._log_plugin_error)
         numbers.keep(plotted_metrics_of(plugins, self._log_plugin_error))
-        # The number of open event streams, counted separately for signed-in (True) and anonymous (False) visitors.
-        self._readers = {False: 0, True: 0}
+        self._readers = 0  # the number of open event streams
         self.has_ended = False  # set at shutdown to end the event streams
         self.application = Starlette(
             routes=[
@@ -104,29 +102,26 @@ class Console:
     # ---- pages ----
 
     async def _page(self, request: Request) -> Response:
+        visitor = await self._visitor(request)
         name = request.path_params.get("page", OVERVIEW.name)
         page = self._pages.get(name)
         if page is None:
             raise HTTPException(404, "There is no such page.")
-        return await self._answer(request, page, dict(request.query_params), [], 200)
+        return await self._answer(request, visitor, page, [], 200)
 
     async def _answer(
-        self, request: Request, page: ConsolePage, parameters: Mapping[str, str], told: list[Block], code: int
+        self, request: Request, visitor: Visitor, page: ConsolePage, told: list[Block], code: int
     ) -> Response:
-        visitor = await self._visitor(request)
+        parameters = dict(request.query_params)
         now = datetime.fromtimestamp(self._clock(), UTC)
-        may_change = visitor is not None and visitor.is_operator and not parameters.get("at")
+        may_change = visitor.is_operator and not parameters.get("at")
         writer = Writer(Location(page.name, parameters, may_change, now))
         try:
             at = moment_of(parameters.get("at"))
-            view = View(parameters, at, visitor is not None, may_change, self._numbers, self._reach)
-            if visitor is None and (at is not None or not page.is_open):
-                blocks: list[Block] = [_must_sign_in(self._namespace)]
-                code = 401
-            else:
-                blocks = list(await page.show(view))
-                if page is OVERVIEW and at is None and not view.part:
-                    blocks[:0] = await self._summaries(view, writer, visitor)
+            view = View(parameters, at, True, may_change, self._numbers, self._reach)
+            blocks = list(await page.show(view))
+            if page is OVERVIEW and at is None and not view.part:
+                blocks[:0] = await self._summaries(view, writer)
             body = writer.blocks(blocks)
             if writer.session_names and self._session_names is not None:
                 writer.session_names |= await self._session_names(self._reach, writer.session_names)
@@ -134,17 +129,17 @@ class Console:
         except TauraftError as error:
             body, code = writer.blocks([Note(public_text(error), "bad")]), 503
         except (Exception, SystemExit) as error:  # a bug in the plugin's page
-            body, code = writer.blocks([self._error_note(error, f"The page {page.title}", visitor)]), 500
+            body, code = writer.blocks([self._error_note(error, f"The page {page.title}")]), 500
         if not request.headers.get("X-Part"):
             body = await self._framed(page, writer.location, visitor, body, writer.blocks(told))
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
 
-    async def _summaries(self, view: View, writer: Writer, visitor: Visitor | None) -> list[Block]:
+    async def _summaries(self, view: View, writer: Writer) -> list[Block]:
         """Collect what the pages report for the home page, which must stay usable if one of them fails."""
         facts: list[tuple[str, Cell]] = []
         notes: list[Block] = []
         for page in self._pages.values():
-            if page.summary is None or not (page.is_open or view.has_signed_in):
+            if page.summary is None:
                 continue
             try:
                 found = list(await page.summary(view))
@@ -153,27 +148,22 @@ class Console:
             except TauraftError:  # the page itself shows the cause
                 facts.append((page.title, Link("unavailable", page.name, tone="warning")))
             except (Exception, SystemExit) as error:  # a bug in the plugin's summary
-                notes.append(self._error_note(error, f"The summary of the page {page.title}", visitor))
+                notes.append(self._error_note(error, f"The summary of the page {page.title}"))
         return [Facts(facts), *notes] if facts else notes
 
-    def _error_note(self, error: BaseException, what: str, visitor: Visitor | None) -> Note:
-        """Log an error, and return a note about it to show on the page.
-
-        The error's text may contain stored data, so only visitors who have signed in see it.
-        """
+    def _error_note(self, error: BaseException, what: str) -> Note:
+        """Log an error, and return a note about it to show on the page."""
         _log.error("%s: %s of the console failed", self._namespace, what, exc_info=error)
-        told = "" if visitor is None else f": {described(error)}"
-        return Note(f"{what} failed{told}", "bad", "The node that serves the console has logged the traceback.")
+        return Note(
+            f"{what} failed: {described(error)}", "bad", "The node that serves the console has logged the traceback."
+        )
 
     async def _framed(
-        self, page: ConsolePage, location: Location, visitor: Visitor | None, body: Markup, told: Markup
+        self, page: ConsolePage, location: Location, visitor: Visitor, body: Markup, told: Markup
     ) -> Markup:
-        try:
-            status: Status | None = await self._reach("status")
-        except TauraftError:
-            status = None
+        status = await self._status()
         oldest = location.now
-        if visitor is not None and location.parameters.get("at"):
+        if location.parameters.get("at"):
             try:
                 [(found,)] = await self._reach("sql", "SELECT min(at) FROM history", consistency="stale")
                 oldest = found or oldest
@@ -183,6 +173,13 @@ class Console:
                 )
         return framed(self._namespace, tuple(self._pages.values()), page, location, visitor, status, oldest, body, told)
 
+    async def _status(self) -> Status | None:
+        try:
+            status: Status = await self._reach("status")
+        except TauraftError:
+            return None
+        return status
+
     async def _file(self, request: Request) -> Response:
         name = request.path_params["name"]
         if name not in FILES:
@@ -191,22 +188,25 @@ class Console:
 
     async def _refused(self, request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)
-        body = Markup('<!doctype html><title>{0}</title><p>{0}</p><p><a href="{1}">Overview</a></p>').format(
-            error.detail, ROOT
-        )
-        return HTMLResponse(body, error.status_code, HEADERS)
+        return HTMLResponse(notice(self._namespace, error.detail), error.status_code, HEADERS)
 
     # ---- signing in and out ----
 
-    async def _visitor(self, request: Request) -> Visitor | None:
-        secret = request.cookies.get(self._cookie)
-        if not secret:
-            return None
-        try:
-            visitor: Visitor | None = await self._reach("query", WhoVisits(hash_of(secret)), consistency="stale")
-        except TauraftError as error:
-            _log.info("%s: the console cannot check who is signed in: %s", self._namespace, error)
-            return None
+    async def _visitor(self, request: Request) -> Visitor:
+        """Return the visitor who has signed in, or else raise ``HTTPException``.
+
+        This reads the node's own state, so a sign-in stays valid while there is no leader.
+        """
+        visitor: Visitor | None = None
+        if secret := request.cookies.get(self._cookie):
+            try:
+                visitor = await self._reach("query", WhoVisits(hash_of(secret)), consistency="stale")
+            except TauraftError as error:
+                _log.info("%s: the console cannot check who is signed in: %s", self._namespace, error)
+                why = f"This node cannot check your sign-in at the moment. {_how_to_diagnose(self._namespace)}"
+                raise HTTPException(503, why) from error
+        if visitor is None:
+            raise HTTPException(401, _how_to_sign_in(self._namespace, await self._status()))
         return visitor
 
     async def _door_page(self, request: Request) -> Response:
@@ -221,7 +221,9 @@ class Console:
                 "submit", Enter(code, hash_of(visit))
             )
         except TauraftError as error:
-            raise HTTPException(503, f"Signing in is not possible at the moment: {public_text(error)}") from error
+            _log.info("%s: the console cannot sign a visitor in: %s", self._namespace, error)
+            why = f"Signing in is not possible at the moment. {_how_to_diagnose(self._namespace)}"
+            raise HTTPException(503, why) from error
         if not is_in:
             raise HTTPException(
                 403, "This link was used already, or is older than two minutes. Run `tauraft console` again."
@@ -239,9 +241,9 @@ class Console:
                 if await self._door("query", WhoVisits(hash_of(secret))) is not None:
                     await self._door("submit", Leave(secret))
             except TauraftError as error:
-                raise HTTPException(
-                    503, f"Signing out failed, so you are still signed in: {public_text(error)}"
-                ) from error
+                _log.info("%s: the console cannot sign a visitor out: %s", self._namespace, error)
+                why = f"Signing out failed, so you are still signed in. {_how_to_diagnose(self._namespace)}"
+                raise HTTPException(503, why) from error
         response = RedirectResponse(ROOT, 303, HEADERS)
         response.delete_cookie(self._cookie, path=ROOT)
         return response
@@ -250,35 +252,34 @@ class Console:
 
     async def _act(self, request: Request) -> Response:
         _must_be_ours(request)
+        visitor = await self._visitor(request)
         page = self._pages.get(request.path_params["page"])
         action = None if page is None else page.actions.get(request.path_params["action"])
         if page is None or action is None:
             raise HTTPException(404, "There is no such action.")
-        visitor = await self._visitor(request)
-        if visitor is None or not visitor.is_operator:
+        if not visitor.is_operator:
             raise HTTPException(403, "Only an operator may change something, and you have not signed in as one.")
         form = await _form(request)
-        parameters = dict(request.query_params)
         try:
             told: Block = Note(await action(Change(form, visitor.who, self._reach)), "good")
             code = 200
         except TauraftError as error:
             told, code = Note(public_text(error), "bad"), 409
         except (Exception, SystemExit) as error:  # a bug in the plugin's action
-            told, code = self._error_note(error, f"The action {request.path_params['action']}", visitor), 500
-        return await self._answer(request, page, parameters, [told], code)
+            told, code = self._error_note(error, f"The action {request.path_params['action']}"), 500
+        return await self._answer(request, visitor, page, [told], code)
 
     # ---- live updates ----
 
     async def _live(self, request: Request) -> Response:
         """Stream a server-sent event to the browser whenever the page may have changed."""
-        has_signed_in = await self._visitor(request) is not None
-        if self._readers[has_signed_in] >= MOST_READERS:
+        await self._visitor(request)
+        if self._readers >= MOST_READERS:
             raise HTTPException(503, "Too many console pages are open on this node. Close some, and reload this page.")
-        return StreamingResponse(self._news(has_signed_in), 200, HEADERS, "text/event-stream")
+        return StreamingResponse(self._news(), 200, HEADERS, "text/event-stream")
 
-    async def _news(self, has_signed_in: bool) -> AsyncIterator[str]:
-        self._readers[has_signed_in] += 1
+    async def _news(self) -> AsyncIterator[str]:
+        self._readers += 1
         try:
             known, silent_s = "", 0.0
             yield "retry: 1000\n\n"
@@ -300,15 +301,20 @@ class Console:
                     await anyio.sleep(LOOK_EVERY_S / 4)
                 silent_s += LOOK_EVERY_S
         finally:
-            self._readers[has_signed_in] -= 1
+            self._readers -= 1
 
 
-def _must_sign_in(namespace: str) -> Note:
-    return Note(
-        "Sign in to see this page, because it shows values or history.",
-        "warning",
-        f"Run `tauraft console -n {namespace}` on a machine that has access to this cluster.",
+def _how_to_sign_in(namespace: str, status: Status | None) -> str:
+    if status is None or status.leader is None:
+        return f"This node knows of no leader, and signing in needs one. {_how_to_diagnose(namespace)}"
+    return (
+        f"Sign in to see this page. Run `tauraft -n {namespace} console` on a machine that has access to this cluster."
     )
+
+
+def _how_to_diagnose(namespace: str) -> str:
+    """Advise a visitor who may not be signed in. An error's own text would not do, since it can name hosts and paths."""
+    return f"To find the cause, run `tauraft -n {namespace} doctor`, which works without a leader."
 
 
 def _must_be_ours(request: Request) -> None:

@@ -43,14 +43,13 @@ _FRAME: Final = Markup("""<!doctype html>
 </body>
 </html>
 """)
-_DOOR: Final = Markup("""<!doctype html>
+_OUTSIDE: Final = Markup("""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{namespace}</title>
 <link rel="stylesheet" href="{root}files/console.css?{files}">
-<script src="{root}files/enter.js?{files}" defer></script>
-<main><h1>{namespace}</h1><form method="post" action="{root}enter">{code}<button>Sign in</button></form></main>
+<main><h1>{namespace}</h1><div id="page">{body}</div></main>
 </html>
 """)
 
@@ -72,7 +71,23 @@ def door(namespace: str, code: str) -> Markup:
 
     A program that merely fetches the page, such as a chat application that previews links, does not use up the code.
     """
-    return _DOOR.format(namespace=namespace, root=ROOT, files=_version(), code=hidden({"code": code}))
+    body = Markup(
+        '<form method="post" action="{root}enter">{code}<button>Sign in</button></form>'
+        '<script src="{root}files/enter.js?{files}" defer></script>'
+    ).format(root=ROOT, files=_version(), code=hidden({"code": code}))
+    return _OUTSIDE.format(namespace=namespace, root=ROOT, files=_version(), body=body)
+
+
+def notice(namespace: str, text: str) -> Markup:
+    """Render a refusal for any visitor. The page has no header and no menu, which would name hosts and plugins.
+
+    Parts of ``text`` between backticks appear as code.
+    """
+    parts = [
+        Markup("<code>{}</code>" if place % 2 else "{}").format(part) for place, part in enumerate(text.split("`"))
+    ]
+    body = Markup('<p class="note warning">{}</p><p><a href="{}">Overview</a></p>').format(joined(parts), ROOT)
+    return _OUTSIDE.format(namespace=namespace, root=ROOT, files=_version(), body=body)
 
 
 def framed(
@@ -80,7 +95,7 @@ def framed(
     pages: Sequence[ConsolePage],
     page: ConsolePage,
     location: Location,
-    visitor: Visitor | None,
+    visitor: Visitor,
     status: Status | None,
     oldest: datetime,
     body: Markup,
@@ -112,7 +127,7 @@ def framed(
         now=location.now.isoformat(),
         namespace=namespace,
         stand=_leader(status),
-        moment=Markup("") if visitor is None else _moment_form(location, oldest),
+        moment=_moment_form(location, oldest),
         who=_who(visitor),
         links=joined(links),
         heading=f"{page.title}: {name}" if name else page.title,
@@ -172,9 +187,7 @@ def _moment_form(location: Location, oldest: datetime) -> Markup:
     )  # fmt: skip
 
 
-def _who(visitor: Visitor | None) -> Markup:
-    if visitor is None:
-        return Markup('<span class="who">not signed in</span>')
+def _who(visitor: Visitor) -> Markup:
     rank = "operator" if visitor.is_operator else "reader"
     return Markup(
         '<form class="who" method="post" action="{}leave"><span title="{}">{}, {}</span><button>Sign out</button></form>'

@@ -47,7 +47,7 @@ _STATE_MACHINE_COLUMNS: Final = ("state machine", "version")
 
 
 async def show_cluster(view: View) -> Sequence[Block]:
-    if view.part == "health" and view.has_signed_in:  # the findings quote warnings, paths and errors
+    if view.part == "health":
         return await _health(view)
     status: Status = await view.reach("status")
     values = {sample.name: sample.value for sample in await view.reach("metrics")}
@@ -59,7 +59,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
     bundled = [row for row in machines if row[0].text not in own_names]
     counts = await _counts(view)
     return [
-        *_warnings(status, view.has_signed_in),
+        *(Note(warning, "warning") for warning in status.warnings),
         *([Heading("Your application")] if counts or own else []),
         *([Facts(counts)] if counts else []),
         *([Grid(_STATE_MACHINE_COLUMNS, own)] if own else []),
@@ -93,7 +93,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
             ],
         ),
         Plot("Changes per second", view.numbers.rate("tauraft_revision", "revisions")),
-        *([Later("Health", "health")] if view.has_signed_in else []),
+        Later("Health", "health"),
         *([] if status.used_bytes is None else quota_blocks(await view.reach("quota"), own_names)),
         FoldedGrid(_STATE_MACHINE_COLUMNS, bundled, title=f"Bundled state machines ({len(bundled)})"),
     ]
@@ -107,13 +107,6 @@ async def _counts(view: View) -> list[tuple[str, Cell]]:
         return []
     counts = [(label, page, sum(rows.get(name, 0) for name in tables)) for label, page, tables in _COUNTED]
     return [(label, Link(f"{count:,}", page)) for label, page, count in counts if count]
-
-
-def _warnings(status: Status, has_signed_in: bool) -> list[Note]:
-    """A warning can quote a path, a backup's address or a plugin's error, so other visitors see only the count."""
-    if has_signed_in or not status.warnings:
-        return [Note(warning, "warning") for warning in status.warnings]
-    return [Note(f"This node has {_counted(len(status.warnings), 'warning')}. Sign in to see the details.", "warning")]
 
 
 def name_of(member: Member) -> str:
@@ -281,6 +274,6 @@ def _plotted(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Plot |
     return Plot("Over time", lines) if lines else None  # type: ignore[arg-type]
 
 
-OVERVIEW: Final = ConsolePage("cluster", "Cluster", show_cluster, {"lead": have_lead}, is_open=True)
+OVERVIEW: Final = ConsolePage("cluster", "Cluster", show_cluster, {"lead": have_lead})
 TABLES: Final = ConsolePage("tables", "Tables", show_tables)
 SQL: Final = ConsolePage("sql", "SQL", show_sql, follows=False)

@@ -73,9 +73,9 @@ class Listing(list[dict[str, Any]]):
 class View:
     """The request that a console page is rendering, with methods to read the cluster's tables.
 
-    ``at`` is the past moment to show, or None for the present. Stored values may be shown only if the visitor
-    ``has_signed_in``. Forms are displayed only if ``may_change`` is true. ``numbers`` holds this node's metrics for the
-    last hour.
+    ``at`` is the past moment to show, or None for the present. ``has_signed_in`` is always true, because other visitors
+    get no page. Forms are displayed only if ``may_change`` is true. ``numbers`` holds this node's metrics for the last
+    hour.
 
     When the browser loads a slow section of the page separately, ``part`` names that section (see ``Later``).
     """
@@ -161,14 +161,12 @@ class View:
         return found[0] if found else None
 
     async def sql(self, query: str, parameters: Sequence[Any] = ()) -> Rows:
-        """Run an SQL query, like ``cluster.sql``. The visitor must have signed in.
+        """Run an SQL query, like ``cluster.sql``.
 
         If the view shows a past moment (``self.at``), the query sees the data as it was then.
 
         The query reads this node's local state, so it also works without a leader.
         """
-        if not self.has_signed_in:
-            raise Refused("not-signed-in", "sign in to use history and SQL")
         found: Rows = await self.reach("sql", query, parameters, consistency="stale", as_of=self.at)
         return found
 
@@ -210,10 +208,10 @@ class ConsolePage:
     - ``title`` appears in the menu.
     - ``show`` is the function that returns the page's content.
     - ``actions`` holds the functions that the page's forms call. Each returns a sentence that says what it did.
-    - ``is_open`` lets visitors see the page without signing in. Set it only if the page shows no stored values.
+    - ``is_open`` has no effect, because every page needs a sign-in.
     - ``follows`` makes the browser reload the page whenever the cluster's state changes.
-    - ``summary`` returns (label, value) pairs for the top of the home page, such as a count of failures. Only the visitors
-      who may see this page get them. Keep it cheap, because an open home page calls it up to once a second.
+    - ``summary`` returns (label, value) pairs for the top of the home page, such as a count of failures. Keep it cheap,
+      because an open home page calls it up to once a second.
     """
 
     name: str

@@ -41,8 +41,8 @@ def serve(
     that `/livez` answers while the start waits for a quorum. Anyone who can reach the address can read the metrics,
     which include the names of hosts, queues and jobs, but no stored values.
 
-    The JSON API always needs a token (`tauraft key token`). On an address other than loopback, the API is disabled
-    unless you pass ``cert_file`` or ``behind_proxy``.
+    The JSON API always needs a token (`tauraft key token`), and the console a sign-in (`tauraft console`). On an address
+    other than loopback, both are disabled unless you pass ``cert_file`` or ``behind_proxy``.
 
     - ``others``: More namespaces for the JSON API, which a request selects with ``?namespace=``.
     - ``cert_file``, ``key_file``: Serve HTTPS with this certificate and its private key, both in PEM format.

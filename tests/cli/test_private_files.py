@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,11 @@ from click.testing import CliRunner
 
 import tauraft
 from tauraft.cli.files import written
-from tauraft.cli.main import root
+from tauraft.cli.main import main, root
 from tauraft.node.backups.storage import FsspecStorage
 from tauraft.storage.file_system import RealFileSystem
+from tauraft_primitives.console.messages import Serve
+from tests.http.nodes import free_address
 from tests.polling import wait_until
 
 
@@ -48,6 +51,28 @@ def test_a_backup_is_private_if_the_shell_or_fsspec_creates_the_file(tmp_path, f
     with open("backup" if file == "-" else os.devnull, "wb") as stdout:
         subprocess.run([sys.executable, "-c", code, file.format(tmp_path)], stdout=stdout, check=True)
     assert Path("backup").read_bytes() == b"data"
+    assert readable_files() == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "key new -",
+        "key derive app.key -",
+        "key token app.key",
+        "--json key token app.key",
+        "key invite app.key",
+        "console --no-browser",
+    ],
+)
+@pytest.mark.slow
+def test_a_secret_is_private_if_the_shell_creates_the_file(words):
+    assert CliRunner().invoke(root, ["key", "new", "app.key"]).exit_code == 0
+    with tauraft.Cluster("/raft/app", data_dir="node", key_file="app.key", discovery=[], expect=1) as cluster:
+        cluster.submit(Serve("host1", free_address()))
+        with open("secret", "w") as file, redirect_stdout(file), pytest.raises(SystemExit, match="0"):
+            main(["-n", "/raft/app", "--data-dir", "node", *words.split()])
+    assert Path("secret").read_text()
     assert readable_files() == []
 
 

@@ -88,6 +88,12 @@ def test_the_nodes_of_compose_are_each_others_peers() -> None:
         assert command[command.index("--expect") + 1] == str(len(services))
 
 
+def test_compose_serves_the_console_and_publishes_it_only_on_loopback() -> None:
+    for service in yaml.safe_load(text_of("compose.yaml"))["services"].values():
+        assert "--http-behind-proxy" in shlex.split(service["command"])
+        assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+
+
 def test_the_steps_for_compose_keep_the_key_from_other_users_and_from_git(tmp_path: Path) -> None:
     steps = re.findall(r"^#   (.*members\.key.*)", text_of("compose.yaml"), flags=re.MULTILINE)
     script = ['tauraft() { "$0" -m tauraft "$@"; }', "umask 022", *steps]

@@ -72,8 +72,7 @@ class TestServe:
             for _ in range(60):
                 one = stack.enter_context(socket.create_connection((host, int(port))))
                 one.sendall(b"POST /console/enter HTTP/1.1\r\nHost: node\r\nContent-Length: 12\r\n\r\ncode=guessed")
-            for path in ("/livez", "/readyz", "/console/locks"):
-                assert get(server.address, path)[0] == 200
+            assert [get(server.address, path)[0] for path in ("/livez", "/readyz", "/console/locks")] == [200, 200, 401]
 
     def test_livez_readyz_and_metrics_follow_the_clusters_lifecycle(self) -> None:
         cluster = MemoryCluster()

@@ -34,4 +34,4 @@ def _cell(column: str, value: int) -> int | Badge | str:
     return value
 
 
-PAGE: Final = ConsolePage("barriers", "Barriers", show, is_open=True)
+PAGE: Final = ConsolePage("barriers", "Barriers", show)

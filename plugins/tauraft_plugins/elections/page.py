@@ -6,30 +6,26 @@ from collections.abc import Sequence
 from typing import Final
 
 from tauraft.console import Block, ConsolePage, Grid, Heading, Link, Search, Since, View, instant, person
-from tauraft_plugins.private_cells import visible_grid
 
 
 async def show(view: View) -> Sequence[Block]:
     terms = await view.rows("tauraft_elections_terms", prefix=view.name or view.search)
     blocks: list[Block] = [
         Search("Name begins with"),
-        visible_grid(
-            view,
-            Grid(
-                ("election", "leader", "leading for", "token"),
-                [
-                    (
-                        Link(term["key"], "elections", {"name": term["key"]}),
-                        person(term["owner"]),
-                        Since(instant(term["since_ns"])),
-                        term["token"],
-                    )
-                    for term in terms
-                    if view.name in ("", term["key"])
-                ],
-                more=None if view.name else terms.more,
-                empty="No election has a leader.",
-            ),
+        Grid(
+            ("election", "leader", "leading for", "token"),
+            [
+                (
+                    Link(term["key"], "elections", {"name": term["key"]}),
+                    person(term["owner"]),
+                    Since(instant(term["since_ns"])),
+                    term["token"],
+                )
+                for term in terms
+                if view.name in ("", term["key"])
+            ],
+            more=None if view.name else terms.more,
+            empty="No election has a leader.",
         ),
     ]
     cooling = await view.rows("tauraft_elections_cooling", prefix=view.name or view.search, from_start=True)
@@ -46,4 +42,4 @@ async def show(view: View) -> Sequence[Block]:
     return blocks
 
 
-PAGE: Final = ConsolePage("elections", "Elections", show, is_open=True)
+PAGE: Final = ConsolePage("elections", "Elections", show)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
@@ -35,7 +34,6 @@ from tauraft_primitives.locks.messages import NO_HOLDER, Break
 
 MOST_WAITING: Final = 20
 MOST_HISTORY: Final = 200
-PRIVATE: Final = ("reason", "token")  # hidden from visitors who have not signed in
 
 
 async def show(view: View) -> Sequence[Block]:
@@ -44,7 +42,7 @@ async def show(view: View) -> Sequence[Block]:
     blocks: list[Block] = []
     waiting = await view.rows("tauraft_locks_requests", limit=MOST_WAITING, from_start=True)
     if waiting:
-        blocks += [Heading("Waiting longest"), _visible(view, _waits(waiting))]
+        blocks += [Heading("Waiting longest"), _waits(waiting)]
     delayed = await view.rows("tauraft_locks_cooling", prefix=view.search, limit=MOST_WAITING, from_start=True)
     if delayed:
         rows = [(_link(one["key"]), *await _delay(view, one["key"])) for one in delayed]
@@ -53,35 +51,25 @@ async def show(view: View) -> Sequence[Block]:
     blocks += [
         Heading("Held"),
         Search("Name begins with"),
-        _visible(
-            view,
-            Grid(
-                ("lock", "holder", "held for", "token", "reason", ""),
-                [
-                    (
-                        _link(hold["key"]),
-                        person(hold["request"]["owner"]),
-                        Since(instant(hold["since_ns"])),
-                        hold["token"],
-                        hold["request"]["reason"] or "",
-                        Badge("broken", "warning") if hold["is_broken"] else "",
-                    )
-                    for hold in holds
-                ],
-                more=holds.more,
-                empty="No lock is held.",
-            ),
+        Grid(
+            ("lock", "holder", "held for", "token", "reason", ""),
+            [
+                (
+                    _link(hold["key"]),
+                    person(hold["request"]["owner"]),
+                    Since(instant(hold["since_ns"])),
+                    hold["token"],
+                    hold["request"]["reason"] or "",
+                    Badge("broken", "warning") if hold["is_broken"] else "",
+                )
+                for hold in holds
+            ],
+            more=holds.more,
+            empty="No lock is held.",
         ),
         Plot("Locks held", view.numbers.of("tauraft_locks_held", "namespace")),
     ]
     return blocks
-
-
-def _visible(view: View, grid: Grid) -> Grid:
-    # This plugin must run when it is copied alone, so it does not import the other pages' ``private_cells``.
-    kept = [place for place, column in enumerate(grid.columns) if view.has_signed_in or column not in PRIVATE]
-    rows = [[row[place] for place in kept] for row in grid.rows]
-    return replace(grid, columns=[grid.columns[place] for place in kept], rows=rows)
 
 
 async def _delay(view: View, name: str) -> tuple[Cell, Cell]:
@@ -138,7 +126,7 @@ async def _one(view: View) -> Sequence[Block]:
             ("reason", request["reason"]),
             ("ends", "with its session" if hold["expires_ns"] is None else "unless it is renewed"),
         ]
-        blocks.append(Facts([fact for fact in facts if view.has_signed_in or fact[0] not in PRIVATE]))
+        blocks.append(Facts(facts))
         if hold["is_broken"]:
             blocks.append(
                 Note(
@@ -153,10 +141,9 @@ async def _one(view: View) -> Sequence[Block]:
             blocks.append(form)
     blocks += [
         Heading("Waiting, in this order"),
-        _visible(view, _waits([one for one in requests if one is not None])),
+        _waits([one for one in requests if one is not None]),
+        Later("Previous holders", "history"),
     ]
-    if view.has_signed_in:
-        blocks.append(Later("Previous holders", "history"))
     return blocks
 
 
@@ -209,4 +196,4 @@ async def break_lock(change: Change) -> str:
     )
 
 
-PAGE: Final = ConsolePage("locks", "Locks", show, {"break": break_lock}, is_open=True)
+PAGE: Final = ConsolePage("locks", "Locks", show, {"break": break_lock})

@@ -13,6 +13,7 @@ if (document.body.dataset.here) history.replaceState(null, "", document.body.dat
 
 async function get(address) {
   const answer = await fetch(address, { headers: { "X-Part": address === location.href ? "" : "1" } });
+  if (answer.status === 401) location.reload(); // the sign-in has ended, so leave nothing on the screen
   const found = new DOMParser().parseFromString(await answer.text(), "text/html");
   for (const unused of found.querySelectorAll("noscript")) unused.remove(); // DOMParser treats their content as active
   return found;
@@ -95,7 +96,9 @@ function follow() {
   live.onopen = () => { if (unavailable.textContent) refresh(); unavailable.textContent = ""; };
   live.onerror = () => {
     unavailable.textContent = "This node does not answer. What you see is old; it is tried again.";
-    if (live.readyState === EventSource.CLOSED) setTimeout(follow, 5000); // a proxy answered, or too many pages are open
+    if (live.readyState !== EventSource.CLOSED) return;
+    refresh(); // a proxy answered, too many pages are open, or the sign-in has ended
+    setTimeout(follow, 5000);
   };
 }
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,7 +19,7 @@ import pytest
 import tauraft
 import tauraft.http
 from tauraft.types import Owner
-from tauraft_primitives.console.messages import AdmitOperator, hash_of
+from tauraft_primitives.console.messages import AdmitOperator, WhereServed, hash_of
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import NAMESPACE, Nodes, get
 from tests.polling import wait_until
@@ -304,6 +308,45 @@ def test_a_sign_in_link_works_in_a_browser_and_survives_link_previews(
     page.context.close()
 
 
+def test_an_open_page_is_cleared_when_its_sign_in_ends(
+    browser: Browser, address: str, cluster: tauraft.Cluster
+) -> None:
+    page = opened(browser, address, cluster)
+    go(page, address, "locks")
+    page.get_by_role("link", name="invoice-2").wait_for()
+    page.context.request.post(f"http://{address}/console/leave")
+    page.get_by_text("Sign in to see this page").wait_for()
+    page.wait_for_function("() => !/invoice|web-1/.test(document.documentElement.textContent)")
+    page.context.close()
+
+
+def test_the_console_command_signs_chromium_in_without_the_code_in_its_arguments(
+    browser: Browser, address: str, cluster: tauraft.Cluster, tmp_path: Path
+) -> None:
+    program, arguments = tmp_path / "browser", tmp_path / "arguments"
+    program.write_text(f'#!/bin/sh\necho "$@" >{arguments}\n')
+    program.chmod(0o700)
+    wait_until(lambda: cluster.query(WhereServed()), "the console is announced", timeout_s=60)
+    command = [
+        sys.executable,
+        "-m",
+        "tauraft",
+        "-n",
+        "/raft/shop",
+        "--data-dir",
+        str(cluster.options.data_dir),
+        "console",
+    ]
+    link = subprocess.check_output(
+        command, env=os.environ | {"BROWSER": str(program), "TMPDIR": str(tmp_path)}, text=True
+    )
+    assert link.partition("code=")[2].strip() not in arguments.read_text()
+    page = opened(browser, address)
+    page.goto(arguments.read_text().strip(), wait_until="commit")
+    page.get_by_text(", operator").wait_for()
+    page.context.close()
+
+
 def test_the_slider_shows_the_past(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("slid", b"before")
     # The slider shows the state at the start of each second, and the first key press skips the current second. Two new
@@ -335,19 +378,19 @@ def test_a_page_survives_a_leader_kill_and_reports_when_its_own_node_dies(browse
         nodes.said(one)
     (leader,) = (one for one in everyone if 'tauraft_is_leader{namespace="/raft/watched"} 1' in get(one, "/metrics")[1])
     here, other = (one for one in everyone if one != leader)
-    page = opened(browser, here)
-    go(page, here, "kv")
-    page.get_by_text("Sign in to see this page").wait_for()
+    directory = nodes.directory / str(everyone.index(here) + 1)
+    with tauraft.Client(NAMESPACE, data_dir=directory) as client:
+        page = opened(browser, here, client)
     go(page, here, "locks")
     page.get_by_text("No lock is held").wait_for()
     nodes.kill(leader)
-    directory = nodes.directory / str(everyone.index(here) + 1)
     with tauraft.Client(NAMESPACE, data_dir=directory) as client, client.lock("after the leader"):
         page.get_by_role("link", name="after the leader").wait_for()
         reader, then = Visitor(here, client), str(time.time())
         assert "leads" in page.locator("#stand").inner_text()
     nodes.kill(other)
-    page.get_by_text("no leader").wait_for()
+    page.locator("#stand").get_by_text("no leader").wait_for()
+    assert "knows of no leader" in get(here, "/console/")[1]
 
     def shows(past: str, told: str) -> bool:
         """Return whether the page contains ``told``. Callers retry, since a request fails if the session ends."""

@@ -1,4 +1,4 @@
-"""Tests what the console shows of cron's schedules and their problems, and to whom."""
+"""Tests what the console shows of cron's schedules and their problems."""
 
 from __future__ import annotations
 
@@ -48,13 +48,18 @@ def address(cluster: tauraft.Cluster) -> Iterator[str]:
         yield server.address
 
 
+@pytest.fixture(scope="module")
+def reader(address: str, cluster: tauraft.Cluster) -> Visitor:
+    return Visitor(address, cluster)
+
+
 def rows_of(page: str) -> list[str]:
     return [" ".join(unescape(re.sub("<[^>]+>", " ", row)).split()) for row in re.findall("<tr.*?</tr>", page, re.S)]
 
 
 @pytest.mark.slow
-def test_the_page_of_a_job_shows_the_limits_of_its_function(address: str) -> None:
-    text = " ".join(re.sub("<[^>]+>", " ", Visitor(address).see("cron", name="slow")).split())
+def test_the_page_of_a_job_shows_the_limits_of_its_function(reader: Visitor) -> None:
+    text = " ".join(re.sub("<[^>]+>", " ", reader.see("cron", name="slow")).split())
     assert "concurrency of the function 17" in text.lower()
     assert "86400 s (set by the function)" in text
 
@@ -80,8 +85,8 @@ def test_terminal_codes_are_removed_from_the_error_and_the_output_of_a_run() -> 
 
 
 @pytest.mark.slow
-def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
-    rows = rows_of(Visitor(address).see("cron"))
+def test_the_first_page_shows_every_kind_of_problem(reader: Visitor) -> None:
+    rows = rows_of(reader.see("cron"))
     assert "remind/59 a run failed none" in rows
     assert "waits/gpu no process with the label 'gpu' runs it none" in rows
     assert "gone 1 none 0 no process runs it" in rows
@@ -90,36 +95,32 @@ def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_running_job_is_listed_with_its_duration_and_its_time_zone(address: str) -> None:
-    first, found = Visitor(address).see("cron"), Visitor(address).see("cron", search="slow")
+def test_a_running_job_is_listed_with_its_duration_and_its_time_zone(reader: Visitor) -> None:
+    first, found = reader.see("cron"), reader.see("cron", search="slow")
     assert any(re.fullmatch(r"slow .* UTC web@host pid 1", row) for row in rows_of(first))
     assert all(page.count('"running for"><time class="since"') == 1 for page in (first, found))
     assert '"time zone">Asia/Tokyo<' in found
 
 
 @pytest.mark.slow
-def test_an_interval_has_no_time_zone(address: str) -> None:
-    for page in Visitor(address).see("cron", search="train"), Visitor(address).see("cron", name="train"):
+def test_an_interval_has_no_time_zone(reader: Visitor) -> None:
+    for page in reader.see("cron", search="train"), reader.see("cron", name="train"):
         assert "@every 365d" in page and "Seoul" not in page
 
 
-def test_schedules_are_searched_and_listed_in_pages(address: str) -> None:
-    visitor = Visitor(address)
-    assert "remind/42" not in (first := visitor.see("cron")) and "list=schedules" in first
-    assert "remind/42" in visitor.see("cron", search="remind/42")
-    page = visitor.see("cron", list="schedules")
+def test_schedules_are_searched_and_listed_in_pages(reader: Visitor) -> None:
+    assert "remind/42" not in (first := reader.see("cron")) and "list=schedules" in first
+    assert "remind/42" in reader.see("cron", search="remind/42")
+    page = reader.see("cron", list="schedules")
     (cursor,) = re.findall(r"cursor=(\w+)", page)
     assert "remind/49" in page and "remind/50" not in page
-    assert "remind/50" in visitor.see("cron", list="schedules", cursor=cursor)
+    assert "remind/50" in reader.see("cron", list="schedules", cursor=cursor)
 
 
-def test_arguments_and_output_need_a_sign_in(address: str, cluster: tauraft.Cluster) -> None:
-    stranger, reader = (
-        visitor.see("cron", name="remind/59") for visitor in (Visitor(address), Visitor(address, cluster))
-    )
-    for secret in ("ann@example.com", "password=1234"):
-        assert secret in reader and secret not in stranger + Visitor(address).see("cron")
-    assert "a run failed" in stranger and re.search('"exit code"[^>]*>3<', stranger)
+def test_the_page_of_a_job_shows_its_arguments_and_output(reader: Visitor) -> None:
+    page = reader.see("cron", name="remind/59")
+    assert "ann@example.com" in page and "password=1234" in page
+    assert "a run failed" in page and re.search('"exit code"[^>]*>3<', page)
 
 
 def test_each_run_links_to_its_whole_output_even_after_its_job_is_deleted(
@@ -136,7 +137,6 @@ def test_each_run_links_to_its_whole_output_even_after_its_job_is_deleted(
     assert "<pre>one\n  &lt;newer&gt;</pre>" in page
     _, older = re.findall(r"run=(\d+)", page)
     assert "&lt;older" in reader.see("cron", name="twice", run=older)
-    assert "&lt;older" not in Visitor(address).see("cron", name="twice", run=older)
     for unknown in ("x", "9" * 30):
         assert "does not have this run" in reader.see("cron", name="twice", run=unknown)
 
@@ -167,9 +167,9 @@ def test_the_history_view_lists_the_same_schedules_as_the_live_page(address: str
 
 
 @pytest.mark.slow
-def test_a_truncated_list_of_problems_shows_a_notice(address: str) -> None:
-    assert "More jobs may have a problem." not in Visitor(address).see("cron")
+def test_a_truncated_list_of_problems_shows_a_notice(reader: Visitor) -> None:
+    assert "More jobs may have a problem." not in reader.see("cron")
     with tauraft.Cluster("/raft/many", storage="memory") as many, tauraft.http.serve(many, "127.0.0.1:0") as server:
         for number in range(11):
             many.schedules.put(f"job/{number}", YEARLY, run_now=True)
-        assert "More jobs may have a problem." in Visitor(server.address).see("cron")
+        assert "More jobs may have a problem." in Visitor(server.address, many).see("cron")

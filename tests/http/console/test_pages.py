@@ -91,7 +91,7 @@ class WithPage:
     def tauraft_console_pages(self) -> list[ConsolePage]:
         return [
             ConsolePage("acme.counter", "Counters", show_counts, {"more": more}),
-            ConsolePage("acme.mistakes", "Mistakes", show_mistake, {"mistaken": mistaken}, is_open=True),
+            ConsolePage("acme.mistakes", "Mistakes", show_mistake, {"mistaken": mistaken}),
         ]
 
 
@@ -124,15 +124,13 @@ def operator(address: str, cluster: tauraft.Cluster) -> Visitor:
 
 
 @pytest.mark.slow
-def test_an_anonymous_visitor_sees_names_but_no_values(
-    stranger: Visitor, reader: Visitor, cluster: tauraft.Cluster
-) -> None:
+def test_a_reader_sees_names_values_and_errors(reader: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("password", b"tell nobody")
     mail = cluster.queue("mail", max_attempts=1)
     mail.put(b"secret letter")
     mail.claim().bury("no such street")
     with cluster.lock("invoice", reason="billing"):
-        assert "invoice" in stranger.see("locks")
+        assert "invoice" in reader.see("locks")
         assert "billing" in reader.see("locks", name="invoice")
     cluster.cron("0 0 1 1 *", name="failing")(fail)
     cluster.schedules.trigger("failing")
@@ -142,20 +140,7 @@ def test_an_anonymous_visitor_sees_names_but_no_values(
         ("queues", "mail", "no such street"),
         ("cron", "failing", "password=1234"),
     ):
-        assert secret not in stranger.see(page, name=name)
         assert secret in reader.see(page, name=name)
-    for private in (
-        "kv",
-        "kv?name=password",
-        "tables?name=tauraft_kv_kv",
-        "sql?query=SELECT+1",
-        "acme.counter",
-        "locks?at=1",
-        "locks?part=history&name=x",
-    ):
-        status, text, _ = stranger.ask("GET", f"/console/{private}")
-        assert (status, "tell nobody" in text) in ((401, False), (503, False)), private
-        assert "signed in" in text
     assert "tell nobody" in reader.see("kv")
 
 
@@ -177,11 +162,11 @@ def test_actions_need_an_operator_and_a_same_origin_request(
         "cluster/lead": {"peer_id": "x"},
     }
     revision = cluster.status().revision
-    for who in (stranger, reader):
-        for action, form in actions.items():
-            status, text = who.do(action, **form)
-            assert (status, "operator" in text) == (403, True)
-        assert "<button class=" not in who.see("locks", name="precious")
+    for action, form in actions.items():
+        assert stranger.do(action, **form)[0] == 401
+        status, text = reader.do(action, **form)
+        assert (status, "operator" in text) == (403, True)
+    assert "<button class=" not in reader.see("locks", name="precious")
     assert cluster.status().revision == revision
     for elsewhere in ("http://elsewhere.example", "null"):
         status, text, _ = operator.ask("POST", "/console/locks/break", actions["locks/break"], Origin=elsewhere)
@@ -268,17 +253,17 @@ def test_the_tables_of_a_plugin_come_before_the_bundled_ones(reader: Visitor, cl
     assert text.index("acme_counter_last") < text.index("tauraft_")
 
 
-def test_the_overview_names_the_leader_by_its_label_and_shows_its_health(stranger: Visitor) -> None:
-    text = stranger.see("cluster")
+def test_the_overview_names_the_leader_by_its_label_and_shows_its_health(reader: Visitor) -> None:
+    text = reader.see("cluster")
     assert (
         f'<span id="stand"><span class="badge good">{escape(NASTY)} on ' in text
         and '<span class="badge good">healthy</span>' in text
     )
 
 
-def test_a_queue_shows_the_limit_of_attempts_that_is_in_effect(stranger: Visitor, cluster: tauraft.Cluster) -> None:
+def test_a_queue_shows_the_limit_of_attempts_that_is_in_effect(reader: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.queue("by default").put(b"x")
-    assert "<dt>max attempts</dt><dd>20</dd>" in stranger.see("queues", name="by default")
+    assert "<dt>max attempts</dt><dd>20</dd>" in reader.see("queues", name="by default")
 
 
 def test_the_reason_for_a_run_is_not_shown_as_its_error(reader: Visitor, cluster: tauraft.Cluster) -> None:
@@ -289,16 +274,14 @@ def test_the_reason_for_a_run_is_not_shown_as_its_error(reader: Visitor, cluster
 
 
 def test_an_exception_in_a_page_is_shown_and_logged(
-    stranger: Visitor, reader: Visitor, operator: Visitor, caplog: pytest.LogCaptureFixture
+    reader: Visitor, operator: Visitor, caplog: pytest.LogCaptureFixture
 ) -> None:
     for number, name in enumerate(("raises", "exits", "no%20blocks", "too%20short"), 1):
-        for who in (stranger, reader):
-            status, text, _ = who.ask("GET", f"/console/acme.mistakes?name={name}")
-            assert (status, "The page Mistakes failed" in text, "</nav>" in text) == (500, True, True)
-            assert "tell nobody" not in text or who is reader
-        assert len([one for one in caplog.records if one.exc_info]) == 2 * number
+        status, text, _ = reader.ask("GET", f"/console/acme.mistakes?name={name}")
+        assert (status, "The page Mistakes failed" in text, "</nav>" in text) == (500, True, True)
+        assert len([one for one in caplog.records if one.exc_info]) == number
     assert "KeyError: &#39;tell nobody&#39;" in reader.ask("GET", "/console/acme.mistakes?name=raises")[1]
-    assert "half a character: ?" in stranger.see("acme.mistakes")
+    assert "half a character: ?" in reader.see("acme.mistakes")
     status, text = operator.do("acme.mistakes/mistaken")
     assert (status, "KeyError: &#39;half done&#39;" in text) == (500, True)
 
@@ -365,11 +348,11 @@ def test_a_guessed_sign_in_code_is_refused_and_signing_out_ends_access(address: 
     assert visitor.ask("GET", "/console/kv")[0] == 401
 
 
-def test_the_live_stream_sends_an_event_after_a_write(address: str, cluster: tauraft.Cluster) -> None:
+def test_the_live_stream_sends_an_event_after_a_write(address: str, reader: Visitor, cluster: tauraft.Cluster) -> None:
     import http.client
 
     connection = http.client.HTTPConnection(address, timeout=PATIENCE_S)
-    connection.request("GET", "/console/live")
+    connection.request("GET", "/console/live", headers={"Cookie": reader.cookie})
     response = connection.getresponse()
 
     def next_news() -> bytes:
@@ -383,20 +366,21 @@ def test_the_live_stream_sends_an_event_after_a_write(address: str, cluster: tau
     connection.close()
 
 
-def test_anonymous_live_streams_leave_capacity_for_signed_in_users(address: str, reader: Visitor) -> None:
+def test_live_streams_are_limited_and_strangers_get_none(cluster: tauraft.Cluster) -> None:
     import http.client
 
     def follow(cookie: str) -> int:
-        connection = stack.enter_context(closing(http.client.HTTPConnection(address, timeout=PATIENCE_S)))
+        connection = stack.enter_context(closing(http.client.HTTPConnection(server.address, timeout=PATIENCE_S)))
         connection.request("GET", "/console/live", headers={"Cookie": cookie})
         response = connection.getresponse()
         if response.status == 200:
             response.readline()  # wait until the event stream has started
         return response.status
 
-    with ExitStack() as stack:
-        assert [follow("") for _ in range(MOST_READERS + 1)] == [200] * MOST_READERS + [503]
-        assert follow(reader.cookie) == 200
+    with tauraft.http.serve(cluster, "127.0.0.1:0") as server, ExitStack() as stack:
+        assert follow("") == 401
+        cookie = Visitor(server.address, cluster).cookie
+        assert [follow(cookie) for _ in range(MOST_READERS + 1)] == [200] * MOST_READERS + [503]
 
 
 def test_a_second_page_with_the_same_name_is_refused() -> None:
@@ -415,7 +399,7 @@ def test_a_running_console_ignores_a_broken_plugin_that_is_installed_later(
 ) -> None:
     with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         install_what_cannot_be_imported(monkeypatch)
-        assert "Counters" in Visitor(server.address).see("locks")
+        assert "Counters" in Visitor(server.address, cluster).see("locks")
 
 
 def test_a_plugin_that_cannot_be_loaded_is_logged_and_other_pages_still_work(
@@ -423,7 +407,7 @@ def test_a_plugin_that_cannot_be_loaded_is_logged_and_other_pages_still_work(
 ) -> None:
     install_what_cannot_be_imported(monkeypatch)
     with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
-        assert "Counters" in Visitor(server.address).see("locks")
+        assert "Counters" in Visitor(server.address, cluster).see("locks")
     assert "acme_not_on_the_path" in caplog.text
 
 
