@@ -23,6 +23,7 @@ from tauraft.util.logs import get_logger
 from tauraft.util.user_input import clean, decode, is_injected, meant
 
 _log = get_logger("tauraft.config")
+FILE: Final = "tauraft.toml"
 _KEYS = frozenset({"encryption_key", "key_file"})
 # These options decide which node or cluster a process ends up in.
 _LOCATING = _KEYS | {"data_dir", "addresses", "listen", "libp2p", "peers", "discovery", "expect", "join_token"}
@@ -110,11 +111,32 @@ def check_unread_file(unset: set[str]) -> None:
 
     That file is not used, because a program that has been running without it would then lose sight of its data.
     """
-    unset = unset & _LOCATING
-    with suppress(OSError, InvalidOption):  # a file that is not used must never prevent a start
+    path, settings = unread_file()
+    if missed := unset & _LOCATING & settings.keys():
+        _warn_of_unread_file(path, ", ".join(sorted(missed)))
+
+
+def unread_file() -> tuple[str, Mapping[str, Any]]:
+    """Return the path and the settings of a ``tauraft.toml`` that is near the program, but that it does not read."""
+    with suppress(OSError):  # the working directory may have been deleted
         path = _nearest_file()
-        if path is not None and path != os.path.abspath("tauraft.toml") and (missed := unset & _of_file(path).keys()):
-            _warn_of_unread_file(path, ", ".join(sorted(missed)))
+        if path is not None and path != os.path.abspath(FILE):
+            return path, settings_in(path)
+    return "", {}
+
+
+def settings_in(path: str) -> Mapping[str, Any]:
+    """Return the unchecked settings in a file that this process does not use, or none if it is missing or broken."""
+    with suppress(InvalidOption):
+        return _of_file(path)
+    return {}
+
+
+def file_that_sets_data_dir(data_dir: str) -> str:
+    """Return the path of the working directory's ``tauraft.toml`` if it names ``data_dir``, and otherwise ""."""
+    value = settings_in(FILE).get("data_dir")
+    is_named = isinstance(value, str) and value and os.path.abspath(os.path.expanduser(clean(value))) == data_dir
+    return os.path.abspath(FILE) if is_named else ""
 
 
 def _nearest_file() -> str | None:
@@ -123,7 +145,7 @@ def _nearest_file() -> str | None:
     for start in [os.getcwd()] + ([os.path.dirname(os.path.abspath(script))] if script else []):
         directory, below = start, None
         while directory != below:
-            if os.path.isfile(path := os.path.join(directory, "tauraft.toml")):
+            if os.path.isfile(path := os.path.join(directory, FILE)):
                 return path
             directory, below = os.path.dirname(directory), directory
     return None
@@ -133,8 +155,7 @@ def _nearest_file() -> str | None:
 def _warn_of_unread_file(path: str, missed: str) -> None:
     _log.warning(
         "%s is not read, because only the working directory is searched for it. This process therefore runs without "
-        "its settings (%s) and uses the default data directory, so it may become a separate member or cluster. Start "
-        "the program in %s, or set data_dir= or TAURAFT_DATA_DIR",
+        "its settings (%s) and uses the default data directory. Start the program in %s, or pass it the same settings",
         path,
         missed,
         os.path.dirname(path),
@@ -156,7 +177,7 @@ def _as_toml(text: str) -> str:
     return re.sub(r"(?m)^(\s*[\w.-]+)[ \t\u00a0]*=[ \t\u00a0]*", r"\1 = ", text)
 
 
-def _of_file(path: str = "tauraft.toml") -> dict[str, Any]:
+def _of_file(path: str = FILE) -> dict[str, Any]:
     try:
         with open(path, "rb") as file:
             text = decode(file.read())

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from tauraft.config import ClusterOptions
-from tauraft.config.unread_file import FILE, file_that_sets_data_dir, unread_file
+from tauraft.config.sources import FILE, file_that_sets_data_dir, unread_file
 from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.local_host import LocalHostDiscoverer
 from tauraft.errors import DataDirectoryError
@@ -135,10 +135,14 @@ class FoundingCheck:
         return settings_record.load(self._namespace)
 
     def _announce(self) -> None:
-        if self._announcement is None and self._intent.is_meant_to_last and len(_announcements) < MAX_ANNOUNCED:
-            self._announcement = other_homes.announce(self._namespace, self._node.data_dir)
-            if self._announcement is not None:
-                _announcements.add(self._announcement)
+        intent, data_dir = self._intent, self._node.data_dir
+        if self._announcement is not None or not intent.is_meant_to_last or len(_announcements) >= MAX_ANNOUNCED:
+            return
+        if (intent.chose_data_dir or intent.chose_state_directory) and _is_temporary(data_dir):
+            return  # a test of any framework, which must not keep the application from starting
+        if (announcement := other_homes.announce(self._namespace, data_dir)) is not None:
+            self._announcement = announcement
+            _announcements.add(announcement)
 
     def _warn_of_disk(self, is_new: bool) -> None:
         data_dir = self._node.data_dir
@@ -166,8 +170,9 @@ class FoundingCheck:
 
 def _is_temporary(data_dir: str) -> bool:
     """Return whether ``data_dir`` is in a directory that ``tempfile`` has named, which no later run could find anyway."""
+    found = re.match(r"(.*?)/tmp[a-z0-9_]{8}(/|$)", data_dir)
     with suppress(FileNotFoundError):  # no directory for temporary files is writable
-        return bool(re.match(rf"{re.escape(tempfile.gettempdir())}/tmp[a-z0-9_]{{8}}(/|$)", data_dir))
+        return found is not None and found[1] == tempfile.gettempdir()
     return False
 
 

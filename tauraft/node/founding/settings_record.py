@@ -12,7 +12,7 @@ import os
 from contextlib import suppress
 from dataclasses import asdict
 
-from tauraft.config.unread_file import settings_in
+from tauraft.config.sources import settings_in
 from tauraft.errors import DataDirectoryError
 from tauraft.records import dataclass
 from tauraft.storage.data_dir import encode_namespace, is_held, make_state_directory, state_directory

@@ -219,6 +219,16 @@ def test_a_running_cluster_is_found_under_a_home_that_cannot_be_searched(host: H
     assert host.run() == 1
 
 
+def test_a_running_cluster_in_a_temporary_state_directory_refuses_nobody(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        monkeypatch.setenv("TAURAFT_STATE_DIR", directory)
+        with host.open():
+            monkeypatch.delenv("TAURAFT_STATE_DIR")
+            assert host.run() == 1
+
+
 def test_the_home_of_a_listed_account_is_searched(host: Host) -> None:
     host.log_in("var/lib/service")
     host.run()
