@@ -127,7 +127,8 @@ class Rendezvous:
         own_id = self._transport.peer_id
         if self._is_here(namespace) and own_id not in (peer_id, *peers):
             others.append(Seen(own_id, self._transport.addresses[:MAX_TOLD_ADDRESSES]))
-        self._asked[namespace] = {**peers, peer_id: now_s}
+        # The transport does not know this node's own addresses as a peer's, so this node is listed separately above.
+        self._asked[namespace] = peers if peer_id == own_id else {**peers, peer_id: now_s}
         if len(peers) >= MOST_PEERS:
             del self._asked[namespace][next(iter(peers))]
         if len(self._asked) > MOST_NAMESPACES:

@@ -29,3 +29,10 @@ async def test_a_rendezvous_client_keeps_only_the_newest_peers_that_are_no_longe
                 assert (await anext(finding)).peer_id == peer_id
         await finding.aclose()
         assert [found.peer_id for found in discoverer.look()] == ["a", "b", "c"]
+
+
+async def test_a_rendezvous_node_lists_itself_after_it_has_asked_itself() -> None:
+    async with MemoryNetwork(Random(0)).transport("server") as transport:
+        server = Rendezvous(transport, may_join=lambda *_: True, is_here=lambda _: True)
+        assert server.meet("server", "/raft/test") == ()
+        assert server.meet("other", "/raft/test") == (rendezvous.Seen("server", transport.addresses),)
