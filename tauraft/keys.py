@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 import msgpack
 
 from tauraft.records import dataclass
-from tauraft.util.user_input import clean, decode
+from tauraft.util.user_input import clean, decode_text
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -209,7 +209,8 @@ def _parse(data: bytes) -> tuple[Key, ...]:
     if len(data) == KEY_BYTES:
         return (Key(Rank.MEMBER, data),)
     try:
-        lines = decode(data).splitlines()
+        # No key contains NUL. It remains in UTF-16 that has no byte order mark and begins with a curly quote.
+        lines = decode_text(data).replace("\0", "").splitlines()
     except ValueError:
         raise ValueError(_FORM) from None
     found: list[Key] = []

@@ -20,7 +20,7 @@ from typing import Any, Final
 from tauraft.errors import InvalidOption
 from tauraft.keys import hide_secrets
 from tauraft.util.logs import get_logger
-from tauraft.util.user_input import clean, decode, is_injected, meant
+from tauraft.util.user_input import clean, decode_text, is_injected, meant
 
 _log = get_logger("tauraft.config")
 FILE: Final = "tauraft.toml"
@@ -180,7 +180,7 @@ def _as_toml(text: str) -> str:
 def _of_file(path: str = FILE) -> dict[str, Any]:
     try:
         with open(path, "rb") as file:
-            text = decode(file.read())
+            text = decode_text(file.read())
     except FileNotFoundError:
         return {}
     except OSError as error:

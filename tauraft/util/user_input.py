@@ -1,8 +1,8 @@
 """Parses user input from the environment, ``tauraft.toml``, key files and the command line.
 
 Editors, shells and other systems add artifacts that are easy to miss: a byte order mark, UTF-16 encoding, Windows line
-endings, whitespace, or quotes left over from a ``.env`` file. ``decode`` and ``clean`` remove them. ``boolean``,
-``seconds``, ``whole`` and ``listed`` accept every common, unambiguous spelling of a value. For anything else they raise
+endings, whitespace, or quotes left over from a ``.env`` file. ``decode_text`` and ``clean`` remove them.
+``boolean``, ``seconds``, ``whole`` and ``listed`` accept every common, unambiguous spelling of a value. For anything else they raise
 ``ValueError`` with a message that shows the expected form.
 
 The functions do no I/O. All user input goes through them, so a spelling that works in one place works everywhere.
@@ -10,7 +10,6 @@ The functions do no I/O. All user input goes through them, so a spelling that wo
 
 from __future__ import annotations
 
-import codecs
 import json
 import math
 import re
@@ -34,18 +33,13 @@ _BYTES: Final = {"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
 _DURATION: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+) *([a-z]*) *")
 
 
-def decode(data: bytes) -> str:
-    """Decode the contents of a text file as UTF-8 or UTF-16. Raises ``ValueError`` if it is neither."""
-    for mark, encoding in (
-        (codecs.BOM_UTF8, "utf-8-sig"),
-        (codecs.BOM_UTF16_LE, "utf-16"),
-        (codecs.BOM_UTF16_BE, "utf-16"),
-    ):
-        if data.startswith(mark):
-            return data.decode(encoding)
-    if b"\0" in data:  # probably UTF-16 without a byte order mark, since other text has no NUL bytes
-        return data.decode("utf-16-le" if data[1::2].count(0) >= data[::2].count(0) else "utf-16-be")
-    return data.decode()
+def decode_text(data: bytes, errors: str = "strict") -> str:
+    """Decode the contents of a text file that is UTF-8, UTF-16 or UTF-32, and drop its byte order mark.
+
+    UTF-16 or UTF-32 without that mark must begin with an ASCII or Latin-1 character. ``errors`` has the same meaning as
+    for ``bytes.decode``, so invalid bytes raise ``UnicodeDecodeError`` by default.
+    """
+    return data.decode(json.detect_encoding(data), errors)
 
 
 def clean(text: str) -> str:

@@ -13,6 +13,7 @@ from typing import Final
 from tauraft.records import dataclass
 from tauraft.testing.released.project import Source
 from tauraft.testing.released.references import bindings_in
+from tauraft.util.user_input import decode_text
 
 _FORMAT: Final = 1
 _TITLE: Final = (
@@ -57,7 +58,7 @@ class Record:
     def from_bytes(data: bytes) -> Record:
         """Read a file. Line ends, a byte order mark and trailing white space do not count, as tools change those."""
         try:
-            text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
+            text = decode_text(data)
         except UnicodeDecodeError:
             raise Damaged("it is not UTF-8 text") from None
         text = "".join(f"{line.rstrip()}\n" for line in re.split(r"\r\n?|\n", text) if line.strip())
