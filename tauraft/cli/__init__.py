@@ -39,10 +39,12 @@ from tauraft.cli.watching import (
     state_line,
     watch_table,
 )
+from tauraft.util.user_input import decode_text
 
 __all__ = [
     "CommandGroup", "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all",
     "fetch_by_name", "fetch_rows", "follow_watch", "format_table", "paginated", "pass_client", "pass_target",
     "print_error", "print_notice", "require_leader_option", "row_lines", "run_while_held", "since_option", "state_line",
     "to_json", "watch_table", "long_running", "http_options", "Reader", "paginated_reader", "make_stdout_private",
+    "decode_text",
 ]  # fmt: skip

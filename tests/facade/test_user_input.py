@@ -18,7 +18,7 @@ from tauraft.cli import Seconds, Target
 from tauraft.config.sources import is_set_outside
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
 from tauraft.util.addresses import normal
-from tauraft.util.user_input import boolean, clean, decode, listed, meant, seconds, whole
+from tauraft.util.user_input import boolean, clean, decode_text, listed, meant, seconds, whole
 
 KEY = "0123456789abcdef" * 4
 MEMBERS = Key(Rank.MEMBER, bytes.fromhex(KEY))
@@ -188,9 +188,14 @@ def test_unambiguous_durations_sizes_booleans_and_lists_are_parsed() -> None:
     assert whole("2GiB") == 2 << 30
     assert listed("a, b;c\nd") == ("a", "b", "c", "d")
     assert clean("\ufeff 'a' \r\n") == "a" and clean("'a' or 'b'") == "'a' or 'b'"
-    assert decode("é".encode("utf-16")) == "é"
     assert normal(" 10.0.0.5:4001\r") == "/ip4/10.0.0.5/tcp/4001"
     assert meant("nothing-like-it", ["preset"]) == ""
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("text", ["", "é", "#\n", "#一\n", "a = 'Привет, 世界'\n"])
+def test_text_is_decoded_however_short_it_is_and_however_it_was_saved(text: str, encoding: str) -> None:
+    assert decode_text(text.encode(encoding)) == text
 
 
 def test_the_command_line_accepts_duration_units_and_quoted_namespaces() -> None:
