@@ -8,10 +8,12 @@ from click.testing import CliRunner
 
 import tauraft
 from tauraft.cli.main import root
+from tauraft.fsm.packing import pack_bytes, unpack_bytes
 from tauraft.node import evidence_file
 from tauraft.node.replay import recent_changes
 from tauraft.node.replay.replay_check import ReplayCheck
 from tauraft.node.shutdown import ShutdownSequence
+from tauraft.storage.file_system import RealFileSystem, read_checked, with_checksum
 from tests.node.crashes import without_closing_snapshots
 from tests.node.replay.authors import (
     EXPIRY_PUTS,
@@ -290,11 +292,29 @@ def test_a_log_without_receipts_is_refused_if_its_revisions_shift(author, has_di
         assert (cluster.query(author.seats.prices()), cluster.status().level) == ((10, 10), 5)
 
 
-def test_the_last_state_of_an_earlier_release_replaces_a_replay_that_differs(author, monkeypatch):
-    with without_closing_snapshots(), monkeypatch.context() as earlier_release:
-        earlier_release.setattr(ShutdownSequence, "_has_differed", True)  # 0.6.0 always kept the last state
+def as_saved_by_0_6_0(author):
+    """Rewrite the node's digests in the form of 0.6.0, which had no revision and no receipts."""
+    path = author.file(evidence_file.FILE)
+    cluster_id, _, _, (index, digests, *_), *_ = unpack_bytes(read_checked(RealFileSystem(), str(path)).rstrip(b"\0"))
+    path.write_bytes(with_checksum(pack_bytes([cluster_id, index, digests])))
+
+
+def test_a_directory_of_0_6_0_opens_although_its_replay_writes_other_values(author, caplog):
+    author.source = "import os" + author.source.replace('b"reserved"', "os.urandom(8)")
+    with without_closing_snapshots():
         author.reserve("a", max_level=5)
-    with author.start('b"reserved"', 'b"taken"') as cluster:
+    as_saved_by_0_6_0(author)
+    assert author.reserve("b") == (10, 10)
+    assert "replaying a log of tauraft 0.6.0 gave tauraft.kv other rows" in caplog.text
+    assert author.reserve("c") == (10, 10, 10)
+
+
+def test_a_directory_of_0_6_0_keeps_its_last_state_instead_of_a_replay_that_differs(author, monkeypatch):
+    with without_closing_snapshots(), monkeypatch.context() as earlier_release:
+        earlier_release.setattr(ShutdownSequence, "_has_differed", True)
+        author.reserve("a", max_level=5)
+    as_saved_by_0_6_0(author)
+    with author.start(*REWORDED) as cluster:
         assert cluster.kv.get("a").value == b"reserved"
 
 
