@@ -19,6 +19,7 @@ from tauraft.server.replica import (
     ObservedHealth,
     Replica,
     name_of,
+    start_obstacle,
     unavailable_reason,
     versions_of,
     voters_running,
@@ -183,7 +184,7 @@ def warnings(replica: Replica) -> list[str]:
     said += replica.machine.warnings
     said.append(replica.applying.timer_repairs.warning())
     said.append(_of_hold_off(replica))
-    said.append(held_back(replica))
+    said.append(start_obstacle(replica) or held_back(replica))
     said += _of_upgrades(replica)
     return [text for text in said if text]
 
@@ -303,8 +304,8 @@ def held_back(replica: Replica) -> str:
         return ""
     return (
         f"the cluster stays at level {machine.level}, and not {newest}, because of {', '.join(behind)}: each "
-        "runs an earlier tauraft version or has max_level set; until the level rises, any member can be rolled back "
-        "to the previous release"
+        "runs an earlier tauraft version, has max_level set or has not announced itself; until the level rises, any "
+        "member can be rolled back to the previous release"
     )
 
 

@@ -57,6 +57,7 @@ class Plan:
         fills_a_share: Whether a token name uses up its share of a lowered number of request ids (``name_shares.py``).
         acks_in_background: Whether queue workers acknowledge without waiting (``queue_workers.py``).
         portion: Unless it is 0, sessions are cleaned up in portions of this size, and ``hoarders.py`` needs several.
+        loses_a_founder: Whether one founder stays away until the others serve.
     """
 
     replicas: int
@@ -86,6 +87,7 @@ class Plan:
     fills_a_share: bool = False
     acks_in_background: bool = False
     portion: int = 0
+    loses_a_founder: bool = False
 
     @property
     def starts_anew(self) -> bool:

@@ -30,6 +30,7 @@ from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.checkers.receipts import checking_receipts
 from tests.simulator.chaos.cron_jobs import CronPrograms, check_callbacks
 from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.forced import members
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.forced.script import ForcedPlan, Stage
 from tests.simulator.chaos.frozen_nodes import can_spare_a_node, freeze_beside_a_holder
@@ -155,6 +156,8 @@ async def _story(
         backup = LostMajority(world, _fork(world))
     world.start_all()
     stage = Stage(nemesis, rollouts, reached)
+    if plan.loses_a_founder:
+        await members.form_without_a_founder(stage)
 
     async def random_faults() -> None:
         if rollouts is not None:

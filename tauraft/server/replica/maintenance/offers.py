@@ -1,4 +1,7 @@
-"""Works out which plugin versions this member offers, and which ones the members have in common (SAFETY 93)."""
+"""Works out which plugin versions this member offers, and which versions and level the members have in common.
+
+It also decides whether a member that is dead or silent counts (SAFETY 27, 93).
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,13 @@ from typing import Final, TypeAlias
 
 from tauraft.core import Member, Raft
 from tauraft.errors import InvalidOption
-from tauraft.limits import SECOND_NS
+from tauraft.limits import LOWEST_LEVEL, SECOND_NS
 from tauraft.server.replica.maintenance.absences import Absences
-from tauraft.server.state_machine import Machine, ReplicaRow
+from tauraft.server.state_machine import Machine, ReplicaRow, levels
 from tauraft.util.names import SYSTEM, is_bundled
 
 DEAD_LEARNER_NS: Final = 30 * SECOND_NS  # This is longer than a restart, so that a rollout does not overlook a learner.
+SILENT_NS: Final = 5 * SECOND_NS  # how long a member whose last announcement is too old may fail to answer
 Offer: TypeAlias = tuple[str, int, bytes]  # the name, version and digest of a plugin
 
 
@@ -24,7 +28,7 @@ class Offers:
         self, raft: Raft, machine: Machine, absences: Absences, max_versions: Iterable[tuple[str, int]]
     ) -> None:
         self.max_versions = dict(max_versions)
-        self._raft, self._absences = raft, absences
+        self._raft, self._machine, self._absences = raft, machine, absences
         self._system, self._registry = machine.system, machine.registry
         self._check_names()
 
@@ -57,9 +61,9 @@ class Offers:
         row = self._system.replicas.get(member.peer_id)
         return row if row is not None and row.incarnation == member.incarnation else None
 
-    def dead_learners(self) -> frozenset[Member]:
-        learners = self._raft.membership.learners
-        return learners.intersection(self._absences.dead_for(DEAD_LEARNER_NS) if self._raft.is_leader else ())
+    def absent(self) -> frozenset[Member]:
+        """Return the members that may have stopped counting. Unlike the announcements, they change without a log entry."""
+        return self._dead_learners() | self._old_and_dead()
 
     def is_declined(self, offer: Offer) -> bool:
         """Return whether a member that counts is known to lack this version, or to hold it back."""
@@ -80,24 +84,47 @@ class Offers:
         later = [one for one in self.own() if one[0] == name and one[1] > active and name not in self._system.retired]
         return [one[1:] for one in later if one[:2] not in self._registry.flaws and not self.is_declined(one)]
 
-    def agreed(self, has_waited: bool) -> dict[str, list[tuple[int, bytes]]]:
-        """Return the candidates of each plugin for which all members that count have announced themselves.
+    def agreed_level(self, has_waited: bool) -> int:
+        """Return the highest cluster level that all members which count have announced.
 
-        With ``has_waited``, a majority of the voters is enough for the first plugins of a new cluster.
+        Dead learners count too, because a learner that could not run the level would stop serving its clients.
         """
+        members = self._raft.membership.all_members()
+        if self._is_new:
+            members -= {learner for learner in members - self.voters if self.row_of(learner) is None}
+        rows = self._announcements(members, may_skip_silent=has_waited and self._machine.level < LOWEST_LEVEL)
+        return min((levels.newest_of(row.supported) for row in rows), default=levels.OLDEST)
+
+    def agreed(self, has_waited: bool) -> dict[str, list[tuple[int, bytes]]]:
+        """Return the candidates of each plugin that all members which count have announced."""
         found = {}
         for name in dict.fromkeys(name for name, version, _ in self.own() if version > self._active_version(name)):
-            members = self._deciders(name)
-            rows = [row for row in map(self.row_of, members) if row is not None]
-            is_enough = len(rows) == len(members) or (has_waited and self._is_new and len(rows) > len(members) // 2)
+            rows = self._announcements(self._deciders(name), may_skip_silent=has_waited and self._is_new)
             versions = [one for one in self.candidates(name) if all((name, *one) in row.supported for row in rows)]
-            if is_enough and versions:
+            if rows and versions:
                 found[name] = versions
         return found
 
+    def _announcements(self, members: frozenset[Member], *, may_skip_silent: bool) -> list[ReplicaRow]:
+        """Return the announcements of ``members``, or none at all while a silent member must be waited for."""
+        heard = members - self._old_and_dead()
+        rows = {member: row for member in heard if (row := self.row_of(member)) is not None}
+        has_majority = len(self.voters & rows.keys()) > len(self.voters) // 2
+        return list(rows.values()) if len(rows) == len(members) or (may_skip_silent and has_majority) else []
+
+    def _old_and_dead(self) -> frozenset[Member]:
+        dead = self._absences.dead_for(SILENT_NS) if self._raft.is_leader and self._machine.level < LOWEST_LEVEL else ()
+        return frozenset(
+            one for one in dead if (row := self.row_of(one)) and levels.newest_of(row.supported) < LOWEST_LEVEL
+        )
+
+    def _dead_learners(self) -> frozenset[Member]:
+        learners = self._raft.membership.learners
+        return learners.intersection(self._absences.dead_for(DEAD_LEARNER_NS) if self._raft.is_leader else ())
+
     def _deciders(self, name: str) -> frozenset[Member]:
         members = self._raft.membership.all_members()
-        ignored = members - self.voters if self._is_new else self.dead_learners()
+        ignored = members - self.voters if self._is_new else self._dead_learners()
         return members - {member for member in ignored if not self._holds(member, name)}
 
     def _holds(self, member: Member, name: str) -> bool:

@@ -233,6 +233,7 @@ _PLANS: Final = (
         (),
         after_restore=(members.restart_the_founder_without_plugins,),
     ),
+    ForcedPlan("lost-founder", replace(_PLAIN, loses_a_founder=True), ()),
     ForcedPlan("scaling", _PODS, (deployments.scale_to_both_extremes,)),
     ForcedPlan("downtime", _PODS, (deployments.stop_a_sole_member,)),
     ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),

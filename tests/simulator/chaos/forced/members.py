@@ -14,6 +14,16 @@ from tests.simulator.chaos.forced.script import Stage, forces, without_workload
 from tests.simulator.helpers import damage_last_record
 
 
+async def form_without_a_founder(stage: Stage) -> None:
+    """Kill a founder before it can announce itself, and check the level at which the others serve (SAFETY 27)."""
+    lost, other, *_ = stage.world.nodes
+    await lost.kill()
+    async with stage.program(host=other) as (_, cluster):
+        level = (await cluster.status()).level
+    assert level == other.newest_level, f"a program started at level {level}"
+    lost.start()
+
+
 @forces("election won")
 async def bring_old_leader_back(stage: Stage) -> None:
     """Let a leader timestamp an entry that is lost, and elect it again before the cluster reaches that time (SAFETY 15)."""

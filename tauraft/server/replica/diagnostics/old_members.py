@@ -1,0 +1,55 @@
+"""Explains why members that run too old a tauraft keep programs from starting (SAFETY 27)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tauraft.limits import LOWEST_LEVEL
+from tauraft.protocol.calls import UPGRADE_STEP
+from tauraft.server.replica.diagnostics.no_leader_reason import name_of
+from tauraft.server.state_machine import Registry, ReplicaRow, decode_fields, levels
+
+if TYPE_CHECKING:
+    from tauraft.server.replica.replica import Replica
+
+
+def start_obstacle(replica: Replica) -> str:
+    """Return why no program may start on this member yet, or "" if programs may start."""
+    machine, offers = replica.machine, replica.upgrades.offers
+    # At the previous release's level, an older member has stopped applying, and cannot lead.
+    if machine.level >= levels.PREVIOUS or replica.upkeep.offered_level < LOWEST_LEVEL:
+        return ""
+    is_too_low = machine.level < LOWEST_LEVEL
+    old = [
+        name_of(replica, member)
+        for member in sorted(replica.raft.membership.all_members() - {replica.me})
+        if (row := offers.row_of(member)) is not None and _is_too_old(row, machine.registry)
+        if is_too_low or replica.is_connected(member.peer_id)
+    ]
+    if old:
+        return (
+            f"the cluster is at level {machine.level}, and these members run a tauraft that is too old, or have a "
+            f"max_level below {LOWEST_LEVEL}: {', '.join(old)}. {UPGRADE_STEP}"
+        )
+    return f"the cluster is at level {machine.level}, and its leader has not raised that yet" if is_too_low else ""
+
+
+def _is_too_old(row: ReplicaRow, registry: Registry) -> bool:
+    """Return whether a member cannot run beside this one.
+
+    A member of the previous release announces a lower level if it has ``max_level``, but it still announces every field
+    that its plugins know.
+    """
+    newest = levels.newest_of(row.supported)
+    if not LOWEST_LEVEL <= newest < levels.PREVIOUS:
+        return newest < LOWEST_LEVEL
+    plugins, known, needed = (
+        {name for name, _, _ in row.supported},
+        decode_fields(row.fields or b""),
+        registry.field_levels(),
+    )
+    return any(
+        digest not in known
+        for digest, field in registry.fields().items()
+        if field[0] in plugins and needed.get(field) == levels.PREVIOUS
+    )
