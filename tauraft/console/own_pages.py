@@ -94,7 +94,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
         ),
         Plot("Changes per second", view.numbers.rate("tauraft_revision", "revisions")),
         Later("Health", "health"),
-        *([] if status.used_bytes is None else quota_blocks(await view.reach("quota"), own_names)),
+        *quota_blocks(await view.reach("quota"), own_names),
         FoldedGrid(_STATE_MACHINE_COLUMNS, bundled, title=f"Bundled state machines ({len(bundled)})"),
     ]
 

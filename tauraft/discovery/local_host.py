@@ -137,7 +137,7 @@ class LocalHostDiscoverer:
 
     def _poll(self) -> list[Found]:
         if self._own is not None and not self._own.exists():
-            # Recreate the file. A temp file cleaner, or an older tauraft version in another container, has removed it.
+            # Recreate the file. A cleaner of temporary files has removed it.
             with suppress(OSError):
                 self._write(self._own)
         self._found = self._scan()

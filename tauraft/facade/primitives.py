@@ -898,7 +898,7 @@ class AsyncPrimitives(AsyncWith):
         }
         told = await self._caller.call("sql", arguments, seconds)
         rows = tuple(row for chunk in told["chunks"] for row in unpack_rows(chunk))
-        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told.get("types", ())))
+        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told["types"]))
 
     async def tables(self) -> tuple[TableInfo, ...]:
         """List the tables of all state machines on the connected node. Tables of third-party plugins come first."""

@@ -184,11 +184,7 @@ async def break_lock(change: Change) -> str:
         Break(name, change.form.get("reason", ""), change.who, int(seen) if seen.isdecimal() else None)
     )
     if seen == str(NO_HOLDER):
-        return (
-            "No delay was ended: it is over, or the cluster is below level 4."
-            if token is None
-            else "The delay is over."
-        )
+        return "No delay was ended, because it is already over." if token is None else "The delay is over."
     return (
         f"Nobody holds {name!r}."
         if token is None

@@ -899,7 +899,7 @@ class Primitives(With):
         }
         told = self._caller.call("sql", arguments, seconds)
         rows = tuple(row for chunk in told["chunks"] for row in unpack_rows(chunk))
-        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told.get("types", ())))
+        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told["types"]))
 
     def tables(self) -> tuple[TableInfo, ...]:
         """List the tables of all state machines on the connected node. Tables of third-party plugins come first."""
