@@ -174,6 +174,7 @@ from tauraft_primitives.rwlocks.messages import RwLockInfo as RwLockInfo
 from tauraft_primitives.semaphores._blocking import Semaphore as Semaphore
 from tauraft_primitives.semaphores.handle import AsyncSemaphore as AsyncSemaphore
 from tauraft_primitives.semaphores.messages import SemaphoreInfo as SemaphoreInfo
+from . import backup_stores as backup_stores
 from . import cli as cli
 from . import client as client
 from . import commands as commands

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator, Mapping
+from typing import Final
 from urllib.parse import unquote
+
+_SECRET_SETTING: Final = re.compile("auth|pass|secret|token|key|credential|connection_string|cookie|headers", re.I)
+_HARMLESS_SETTING: Final = re.compile("file|path|policy|hosts", re.I)  # such as key_filename
 
 
 def checked_url(text: str) -> str:
@@ -42,18 +47,39 @@ def shown_url(url: str) -> str:
     return url if scheme == "file" else f"{scheme}://{_split(place)[1]}"
 
 
-def without_secrets(text: str, url: str) -> str:
-    """Replace the credentials of ``url`` in ``text``, which is usually the message of another library's error."""
-    scheme, _, place = url.partition("://")
-    if scheme == "file":
+def without_secrets(text: str, url: str, settings: Mapping[str, object] | None = None) -> str:
+    """Replace credentials in ``text``, which is usually the message of another library's error.
+
+    These are the credentials in ``url`` and in ``settings``, which is fsspec's configuration.
+    """
+    if url.startswith("file://"):
         return text
-    login, _, query = _split(place)
-    # A library may cut a secret at any of the characters that separate the parts of a URL.
-    secrets = {login, query, *re.split("[:/@?#]", login), *(part.partition("=")[2] for part in query.split("&"))}
+    secrets = {*_secrets_of_url(url), *_secrets_of_setting("", settings)}
     for secret in sorted(secrets | set(map(unquote, secrets)), key=len, reverse=True):
         if secret:
             text = re.sub(rf"(?<![A-Za-z0-9]){re.escape(secret)}(?![A-Za-z0-9])", "***", text, flags=re.IGNORECASE)
     return text
+
+
+def _secrets_of_url(url: str) -> set[str]:
+    login, _, query = _split(url.partition("://")[2])
+    # A library may cut a secret at any of the characters that separate the parts of a URL.
+    return {login, query, *re.split("[:/@?#]", login), *(part.partition("=")[2] for part in query.split("&"))}
+
+
+def _secrets_of_setting(name: str, value: object, is_secret: bool = False) -> Iterator[str]:
+    is_secret = is_secret or bool(_SECRET_SETTING.search(name) and not _HARMLESS_SETTING.search(name))
+    if isinstance(value, Mapping):
+        for key, part in value.items():
+            yield from _secrets_of_setting(str(key), part, is_secret)
+    elif isinstance(value, list | tuple):
+        for part in value:
+            yield from _secrets_of_setting(name, part, is_secret)
+    elif isinstance(value, str):
+        if is_secret:  # a library may quote the value with escapes, and an error about a header does so as bytes
+            yield from (value, value.strip(), repr(value)[1:-1], repr(value.encode(errors="replace"))[2:-1])
+        if "://" in value:
+            yield from _secrets_of_url(value)
 
 
 def _split(place: str) -> tuple[str, str, str]:

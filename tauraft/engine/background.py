@@ -316,7 +316,7 @@ class AsyncCalls:
             finally:
                 close_connections()
 
-        returned = [await _run_in_daemon_thread(call)]
+        returned = [await run_in_daemon_thread(call)]
         with AsException():
             _discard(await _result_of(returned.pop()), function)  # this frame must not keep a future
 
@@ -325,7 +325,7 @@ async def _result_of(returned: Any) -> Any:
     try:
         while inspect.isawaitable(returned) or isinstance(returned, Future):
             if isinstance(returned, Future):
-                await _run_in_daemon_thread(returned.exception)  # waits, without raising in frames that keep the future
+                await run_in_daemon_thread(returned.exception)  # waits, without raising in frames that keep the future
                 returned = returned.result()
             else:
                 returned = await returned
@@ -334,7 +334,7 @@ async def _result_of(returned: Any) -> Any:
         del returned
 
 
-async def _run_in_daemon_thread(work: Callable[[], R]) -> R:
+async def run_in_daemon_thread(work: Callable[[], R]) -> R:
     """Run a user's function from a caller's asyncio or trio loop, in a thread that cannot keep the process alive.
 
     A cancellation abandons the thread. The application's own use of worker threads cannot delay the call.

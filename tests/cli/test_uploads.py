@@ -1,21 +1,19 @@
 """Backups to imitations of fsspec's backends. ``test_real_stores.py`` checks the same against the real ones."""
 
 import ftplib
-import io
 import os
 import shutil
 from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 from unittest.mock import MagicMock
 
-import click
 import pytest
 import trio
 from fsspec.implementations.arrow import ArrowFSWrapper
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
 from tauraft.cli.files import written
+from tauraft.errors import InvalidArgument
 from tauraft.node.backups.storage import FsspecStorage, StorageProblem
 
 
@@ -26,33 +24,15 @@ class Blob(AbstractBufferedFile):
         Path(self.path).write_bytes(self.buffer.getvalue())
 
 
-class Spool(io.BytesIO):
-    """Like webdav4's ``UploadFile``, this uploads when it is closed, and cannot be committed after that."""
-
-    discard = io.BytesIO.close
-
-    def __init__(self, upload):
-        self.upload = upload
-
-    def commit(self):
-        self.seek(0)
-        self.upload(self.read())
-
-    def close(self):
-        if not self.closed:
-            self.commit()
-            super().close()
+def upload_to_webdav(file, path, **options):
+    Path(path).write_bytes(file.read())
 
 
-class WebdavClient:
-    def upload(self, path, data):
-        Path(path).write_bytes(data)
-
-    def move(self, source, target, overwrite=False):
-        if os.path.exists(target) and not overwrite:
-            raise FileExistsError(target)
-        shutil.rmtree(target, ignore_errors=True)  # a server replaces even a folder
-        os.replace(source, target)
+def move_on_webdav(source, target, overwrite=False):
+    if os.path.exists(target) and not overwrite:
+        raise FileExistsError(target)
+    shutil.rmtree(target, ignore_errors=True)  # a server replaces even a folder
+    os.replace(source, target)
 
 
 @pytest.fixture
@@ -64,17 +44,17 @@ def store(tmp_path, monkeypatch):
         mv, rm_file = staticmethod(os.replace), staticmethod(os.unlink)
         ls, call_s3 = MagicMock(), MagicMock()
         split_path = MagicMock(return_value=("bucket", "app.tar", None))
-        ftp = MagicMock(open=open, stat=os.stat, chmod=os.chmod)
+        ftp = MagicMock(open=open, stat=os.stat, lstat=os.lstat, chmod=os.chmod)
         ftp.transfercmd = lambda command: MagicMock(makefile=Path(command.removeprefix("STOR ")).open)
-        client = WebdavClient()
+        client = MagicMock(http=MagicMock(), upload_fileobj=upload_to_webdav, move=move_on_webdav)
 
         def info(self, path):
-            return {"type": "directory" if os.path.isdir(path) else "file"}
+            return {"type": "directory" if os.path.isdir(path) else "file", "size": self.ftp.stat(path).st_size}
 
         def _open(self, path, mode, **options):
             if self.protocol in ("sftp", "ftp"):
                 raise FileNotFoundError("the server has no /tmp")
-            return Spool(partial(self.client.upload, path)) if self.protocol == "webdav" else Blob(self, path, mode)
+            return Blob(self, path, mode)
 
     monkeypatch.chdir(tmp_path)
     Path("app.tar").write_bytes(b"old")
@@ -110,13 +90,9 @@ def test_only_a_complete_upload_replaces_its_predecessor(store, protocol, failur
     assert stored() == {"app.tar": b"old" if failure else b"new"}
 
 
-@pytest.mark.parametrize("backend", ["arrow", "sftp", "ssh"])
-def test_a_backend_without_transactions_replaces_only_with_a_complete_upload(store, monkeypatch, backend):
-    if backend == "arrow":
-        files = ArrowFSWrapper(pytest.importorskip("pyarrow.fs").LocalFileSystem())
-    else:  # the package sshfs
-        files = MagicMock(["protocol", "info"], protocol=backend, open=open, mv=os.replace, rm_file=os.unlink)
-    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url: (files, os.path.abspath("app.tar")))
+def test_a_backend_without_transactions_replaces_only_with_a_complete_upload(store, monkeypatch):
+    files = ArrowFSWrapper(pytest.importorskip("pyarrow.fs").LocalFileSystem())
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url, **options: (files, os.path.abspath("app.tar")))
     with pytest.raises(OSError, match="cut off"), written("memory://app.tar"):
         raise OSError("cut off")
     assert stored() == {"app.tar": b"old"}
@@ -131,11 +107,11 @@ def test_an_option_that_sshfs_lacks_is_blamed_on_sshfs(store):
 
 
 def test_a_webdav_request_that_is_cut_off_replaces_nothing(store):
-    def upload_half(path, data):
-        Path(path).write_bytes(data[:1])
+    def upload_half(file, path, **options):
+        Path(path).write_bytes(file.read(1))
         raise OSError("cut off")
 
-    store.protocol, store.client.upload = "webdav", upload_half
+    store.protocol, store.client.upload_fileobj = "webdav", upload_half
     with pytest.raises(OSError, match="cut off"):
         back_up()
     assert stored() == {"app.tar": b"old"}
@@ -169,11 +145,11 @@ def test_an_upload_that_fails_at_its_very_end_replaces_nothing(store, protocol):
     assert stored() == {"app.tar": b"old"}
 
 
-def test_an_sftp_upload_is_private_until_it_gets_the_servers_mode(store):
-    store.protocol, usual_mode = "sftp", os.stat("app.tar").st_mode
+def test_an_sftp_upload_is_private_from_its_beginning_and_stays_so(store):
+    store.protocol = "sftp"
     with written("memory://app.tar"):
         assert [path.stat().st_mode & 0o777 for path in Path().glob("*.partial")] == [0o600]
-    assert os.stat("app.tar").st_mode == usual_mode
+    assert os.stat("app.tar").st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize("protocol", ["s3", "sftp"])
@@ -243,7 +219,7 @@ def test_a_stream_is_refused_and_stays_as_it_is(store, kind):
             targets = {"fifo": "fifo", "device": os.devnull, "descriptor": f"/dev/fd/{redirected.fileno()}"}
             os.symlink(targets[kind.removeprefix("link to ")], "stream")
         before = os.lstat("stream").st_ino
-        with pytest.raises(click.UsageError, match="pass - to write to stdout"), written("stream"):
+        with pytest.raises(InvalidArgument, match="expected a regular file"), written("stream"):
             pass
     assert os.lstat("stream").st_ino == before
 
@@ -256,9 +232,12 @@ def test_a_link_to_a_folder_is_refused(store):
 
 
 @pytest.mark.parametrize("target", ["app.tar", "missing.tar", "latest.tar"])
-def test_a_link_to_a_file_is_replaced_with_a_notice(store, capsys, target):
+@pytest.mark.parametrize("prefix", ["", "memory://"], ids=["local", "sftp"])
+def test_a_link_to_a_file_is_refused_and_its_target_stays(store, monkeypatch, target, prefix):
+    store.protocol = "sftp"
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url, **options: (store, "latest.tar"))
     os.symlink(target, "latest.tar")
-    with written("latest.tar") as out:
-        out.write(b"new")
-    assert stored() == {"app.tar": b"old", "latest.tar": b"new"}
-    assert f"symbolic link latest.tar with a file; its target {target} is unchanged" in capsys.readouterr().err
+    with pytest.raises(InvalidArgument, match=r"latest\.tar is a symbolic link"), written(f"{prefix}latest.tar"):
+        pass
+    assert os.readlink("latest.tar") == target and Path("app.tar").read_bytes() == b"old"
+    assert sorted(os.listdir()) == ["app.tar", "latest.tar"]

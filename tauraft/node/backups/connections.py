@@ -7,12 +7,12 @@ thread-safe, as SFTP and FTP do, so each running request has an instance to itse
 
 from __future__ import annotations
 
-import socket
 import weakref
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from tauraft.backup_stores.opening import closer_of, open_store
 from tauraft.node.backups.shared_instance import SharedInstance
 
 
@@ -32,19 +32,11 @@ class Connection:
         if fsspec.get_filesystem_class(scheme).async_impl:
             return self._shared.open(now_s)
         if opened is None:
-            opened = self._opened = fsspec.core.url_to_fs(self._url, skip_instance_cache=True)
-            if scheme in ("sftp", "ssh"):
-                self._adopt_ssh_client(opened[0].client)
+            opened = self._opened = open_store(self._url)
+            closer = self.close = weakref.finalize(self, closer_of(opened[0]))
+            closer.atexit = False  # the final backup may still need the connection
         opened[0].dircache.clear()  # the backend might pass ``use_listings_cache`` on to its client
         return opened
-
-    def _adopt_ssh_client(self, client: Any) -> None:
-        # paramiko's thread would keep an unused connection open for ever.
-        closer = self.close = weakref.finalize(self, client.close)
-        closer.atexit = False  # the final backup may still need the connection
-        if isinstance(link := client.get_transport().sock, socket.socket):
-            # Nagle's algorithm would delay each 32 KiB of an upload by about 40 ms.
-            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 class Connections:

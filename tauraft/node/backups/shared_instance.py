@@ -16,6 +16,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final
 
+from tauraft.backup_stores.opening import open_store
 from tauraft.node.backups.exit_loop import exit_loop, is_exiting
 from tauraft.node.backups.s3_session import S3Session
 
@@ -89,8 +90,5 @@ def _credentials_digest() -> bytes:
 
 
 def _create(url: str) -> tuple[Any, str]:
-    import fsspec
-
     options = {"loop": exit_loop()} if is_exiting() else {}
-    files, path = fsspec.core.url_to_fs(url, skip_instance_cache=True, use_listings_cache=False, **options)
-    return files, path
+    return open_store(url, use_listings_cache=False, **options)

@@ -12,21 +12,23 @@ import os
 import posixpath
 import traceback
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
-from tauraft.config.backup_url import shown_url, without_secrets
+from tauraft.backup_stores import sftp, webdav
+from tauraft.backup_stores.opening import described, is_webdav, settings_of
+from tauraft.config.backup_url import shown_url
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.node.backups.catalog import SIGN_FILE, Listing
 from tauraft.node.backups.connections import Connections
 from tauraft.storage.data_dir import encode_namespace
 from tauraft.storage.file_system import open_private
-from tauraft.util.backup_errors import advice_for, is_missing_bucket
+from tauraft.util.backup_errors import is_missing_bucket
 
 R = TypeVar("R")
 InLoop: TypeAlias = Callable[[Callable[[], Any]], Any]  # lets a worker thread call a function in the event loop
@@ -108,7 +110,9 @@ class FsspecStorage:
                 elif name == SIGN_FILE:  # one request, because the file may be replaced at any moment
                     in_loop(partial(sink, files.cat_file(path)))
                 else:
-                    with files.open(path, "rb", block_size=BLOCK_BYTES) as file:
+                    # webdav4 streams the file, but returns nothing, and so shows no progress, until it has a block.
+                    block_bytes = BACKUP_PIECE_BYTES if is_webdav(files) else BLOCK_BYTES
+                    with files.open(path, "rb", block_size=block_bytes) as file:
                         while piece := file.read(BACKUP_PIECE_BYTES):
                             in_loop(partial(sink, piece))
             except Exception as error:
@@ -117,35 +121,34 @@ class FsspecStorage:
                 return False
             return True
 
-        return await self._run("read from", work, _stall_s(name))
+        return await self._run("read from", work, self._stall_s(name))
 
     async def write(self, name: str, pieces: Iterable[bytes]) -> None:
         next_piece = partial(next, filter(None, pieces), None)
 
         def work(files: Any, folder: str, in_loop: InLoop) -> None:
-            create = partial(files.open, f"{folder}/{name}", "wb", block_size=BLOCK_BYTES)
-            if self._is_local:  # fsspec would leave the mode to the umask
-                create = partial(open, f"{folder}/{name}", "wb", opener=open_private)
-            elif not files.async_impl and not files.isdir(folder):  # FTP and SMB do not notice that in ``create``
+            create = partial(self._create, files, f"{folder}/{name}", in_loop)
+            # FTP, SMB and WebDAV do not notice a missing folder in ``create``.
+            if not self._is_local and not files.async_impl and not files.isdir(folder):
                 with suppress(Exception):  # the write fails too if the folder is needed
                     files.mkdir(folder, create_parents=False)
             if _is_ftp(files):
                 files.ftp.storbinary(f"STOR {folder}/{name}", SimpleNamespace(read=lambda size: in_loop(next_piece)))
                 return
-            try:
-                file = create()
-            except FileNotFoundError:  # only a storage with real directories needs the folder
-                with suppress(FileExistsError):
-                    files.mkdir(folder, create_parents=False, **({"mode": 0o700} if self._is_local else {}))
-                file = create()
-            with file:
+            with ExitStack() as opened:
+                try:
+                    file = opened.enter_context(create())
+                except FileNotFoundError:  # only a storage with real directories needs the folder
+                    with suppress(FileExistsError):
+                        files.mkdir(folder, create_parents=False, **({"mode": 0o700} if self._is_local else {}))
+                    file = opened.enter_context(create())
                 while (piece := in_loop(next_piece)) is not None:
                     file.write(piece)
             if self._is_local:
                 for path in (f"{folder}/{name}", folder, posixpath.dirname(folder)):
                     _sync(path)
 
-        await self._run("write to", work, _stall_s(name))
+        await self._run("write to", work, self._stall_s(name))
 
     async def delete(self, name: str) -> None:
         def work(files: Any, folder: str, in_loop: InLoop) -> None:
@@ -159,6 +162,23 @@ class FsspecStorage:
 
     def hurry(self) -> None:
         self._connections.shared.is_urgent = True
+
+    def _create(self, files: Any, path: str, in_loop: InLoop) -> Any:
+        """Return a context manager for a new file. The file is private if the storage has modes."""
+        if self._is_local:  # fsspec would leave the mode to the umask
+            return open(path, "wb", opener=open_private)
+        if sftp.uses_paramiko(files):
+            return sftp.private_file(files, path)
+        if is_webdav(files):
+            return webdav.uploaded_file(files, path, lambda size_bytes: in_loop(lambda: None))
+        return files.open(path, "wb", block_size=BLOCK_BYTES)
+
+    def _stall_s(self, name: str) -> float:
+        if not name.endswith(".tar"):
+            return SHORT_STALL_S
+        if self._url.partition("://")[0] in webdav.SCHEMES:  # the user may have allowed a slow server more time
+            return max(STALL_S, webdav.chosen_timeout_s(settings_of(*webdav.SCHEMES)) or 0)
+        return STALL_S
 
     async def _run(self, verb: str, work: Callable[[Any, str, InLoop], R], stall_s: float) -> R:
         scope, is_over = trio.move_on_after(stall_s), False
@@ -177,21 +197,20 @@ class FsspecStorage:
             files, path = connection.open(now_s)
             return work(files, f"{path.rstrip('/')}/{self._folder_name}", report_step)
 
-        why, advice = f"no answer within {stall_s:g} s", ""
+        why = f"(no answer within {stall_s:g} s)"
         try:
             with scope:
                 result = await run_in_thread(in_thread, abandon_on_cancel=True, limiter=self._threads)
                 self._connections.release(connection, has_failed=False)
                 return result
         except Exception as error:  # each of fsspec's backends raises its own types
-            why = without_secrets(f"{type(error).__name__}: {error}", self._url)
-            advice = advice_for(error)
+            why = described(error, self._url)
             _clear_frames(error)
         finally:
             is_over = True
         self._connections.release(connection, has_failed=True)
         # The error is not chained, because its cause may have secrets.
-        raise StorageProblem(f"could not {verb} {self.url} ({why}){advice}")
+        raise StorageProblem(f"could not {verb} {self.url} {why}")
 
 
 def _clear_frames(error: BaseException | None) -> None:
@@ -234,10 +253,6 @@ def _is_missing(error: Exception, files: Any, path: str) -> bool:
         folder, name = posixpath.split(path)
         return name not in _listing(files, folder)
     return isinstance(error, FileNotFoundError) or getattr(error, "errno", None) == errno.ENOENT
-
-
-def _stall_s(name: str) -> float:
-    return STALL_S if name.endswith(".tar") else SHORT_STALL_S
 
 
 def _sync(path: str) -> None:

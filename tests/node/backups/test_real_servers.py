@@ -16,6 +16,8 @@ from pathlib import Path
 import fsspec
 import pytest
 import trio
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from tauraft.node.backups import shared_instance
 from tauraft.node.backups.catalog import SIGN_FILE
@@ -39,6 +41,12 @@ def port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> int:
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
     monkeypatch.setitem(fsspec.config.conf, "s3", {"endpoint_url": f"http://127.0.0.1:{port}"})
     monkeypatch.setitem(fsspec.config.conf, "sftp", {"allow_agent": False, "look_for_keys": False})
+    host_key = Ed25519PrivateKey.generate()
+    public_key = host_key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
+    (tmp_path / "host_key").write_bytes(host_key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()))
+    (tmp_path / ".ssh").mkdir()
+    (tmp_path / ".ssh" / "known_hosts").write_text(f"[127.0.0.1]:{port} {public_key}\n")
+    monkeypatch.setenv("HOME", str(tmp_path))
     return port
 
 
@@ -49,7 +57,7 @@ def serving(scheme: str, directory: Path, port: int, secret: str = "dummy") -> I
     command = ["rclone", "serve", scheme, str(directory / "served"), "--addr", f"127.0.0.1:{port}"]
     command += ["--config", os.devnull, "--cache-dir", str(directory / "cache")]
     command += ["--auth-key", f"dummy-key,{secret}"] if scheme == "s3" else ["--user", "me", "--pass", secret]
-    command += ["--authorized-keys", ""] if scheme == "sftp" else []
+    command += ["--authorized-keys", "", "--key", str(directory / "host_key")] if scheme == "sftp" else []
 
     def answers() -> bool:
         with socket.socket() as probe:
@@ -108,3 +116,14 @@ def test_a_failed_sftp_request_leaves_no_connection_open(tmp_path: Path, port: i
         with pytest.raises(StorageProblem, match="FileNotFoundError"):
             trio.run(FsspecStorage(f"{url}/typo", "/raft/a").write, "x", [b""])
         wait_until(lambda: "paramiko" not in repr(threading.enumerate()), "paramiko's thread has ended")
+
+
+def test_an_unknown_sftp_server_is_refused_until_it_is_added(tmp_path: Path, port: int) -> None:
+    known_hosts = tmp_path / ".ssh" / "known_hosts"
+    known_hosts.rename(tmp_path / "later")
+    with serving("sftp", tmp_path, port) as url:
+        storage = FsspecStorage(url, "/raft/a")
+        with pytest.raises(StorageProblem, match=f"`ssh-keyscan -p {port} 127.0.0.1 >> ~/.ssh/known_hosts`"):
+            trio.run(storage.list)
+        (tmp_path / "later").rename(known_hosts)
+        assert trio.run(storage.list) == {}

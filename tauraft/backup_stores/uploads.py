@@ -8,16 +8,14 @@ streamed if the backend can do that. ``files.py`` parses URLs and explains error
 from __future__ import annotations
 
 import errno
-import os
-import secrets
-import stat
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO
 
+from tauraft.backup_stores import sftp, webdav
+from tauraft.backup_stores.local_files import link_refused, partial_name
+from tauraft.backup_stores.opening import is_webdav, protocols_of
 from tauraft.util.backup_errors import is_missing_bucket
-
-CLEANUP_TIMEOUT_S: Final = 5.0
 
 
 def uploaded(files: Any, path: str) -> AbstractContextManager[BinaryIO]:
@@ -25,32 +23,25 @@ def uploaded(files: Any, path: str) -> AbstractContextManager[BinaryIO]:
     from fsspec.implementations.arrow import ArrowFSWrapper
 
     protocols = set(protocols_of(files))
-    is_ssh = bool(protocols & {"sftp", "ssh"})
     if "ftp" in protocols:
         return _renamed_when_complete(files, path, _ftp_file, files.mv)
-    if is_ssh and hasattr(files, "ftp"):  # the package sshfs takes over these schemes, and does not use paramiko
+    if protocols.intersection(sftp.SCHEMES):
+        _refuse_folder(files, path)
+        if sftp.is_link(files, path):
+            raise link_refused(path, "its target")
         return _renamed_when_complete(files, path, _sftp_file, files.mv)
-    if is_ssh or isinstance(files, ArrowFSWrapper):  # hdfs:// is one of Arrow's file systems
+    if isinstance(files, ArrowFSWrapper):  # hdfs:// is one of Arrow's file systems
         _refuse_folder(files, path)
         return _renamed_when_complete(files, path, _plain_file, files.mv)
-    if "webdav" in protocols:
+    if is_webdav(files):
         _refuse_folder(files, path)
         # ``files.mv`` would copy the file, and refuses to replace one.
         return _renamed_when_complete(
-            files, path, _webdav_file, lambda *paths: files.client.move(*paths, overwrite=True)
+            files, path, webdav.uploaded_file, lambda *paths: files.client.move(*paths, overwrite=True)
         )
     if "s3" in protocols:
         _require_bucket(files, path)
     return _committed_when_complete(files, path)
-
-
-def partial_name(path: str) -> str:
-    """Return a new name for an incomplete version of ``path``, because overlapping backups must not share a file."""
-    return f"{path}.{secrets.token_hex(4)}.partial"
-
-
-def protocols_of(files: Any) -> tuple[str, ...]:
-    return (files.protocol,) if isinstance(files.protocol, str) else tuple(files.protocol)
 
 
 def _require_bucket(files: Any, path: str) -> None:
@@ -65,29 +56,28 @@ def _require_bucket(files: Any, path: str) -> None:
 
 def _refuse_folder(files: Any, path: str) -> None:
     """Raise an error if ``path`` is a folder. A rename would move the file into it, or on WebDAV delete its contents."""
-    with suppress(FileNotFoundError, PermissionError):  # an SFTP account may allow only uploads
-        if files.info(path)["type"] == "directory":
-            raise IsADirectoryError(errno.EISDIR, "this is a folder; add the name of a file")
+    try:
+        is_folder = files.info(path)["type"] == "directory"
+    except OSError:  # the file may be new, and an SFTP account may allow only uploads
+        return
+    if is_folder:
+        raise IsADirectoryError(errno.EISDIR, "this is a folder; add the name of a file")
 
 
 @contextmanager
 def _committed_when_complete(files: Any, path: str) -> Iterator[BinaryIO]:
     from fsspec.spec import AbstractBufferedFile
 
-    before = os.umask(0o077)  # fsspec may write local files, for a cache or at the end of a chained URL
-    try:
-        # Some backends commit a file when it is closed. After an error, the transaction therefore discards it first.
-        with ExitStack() as opened, files.transaction:
-            out = opened.enter_context(files.open(path, "wb"))
-            try:
-                yield out
-            except BaseException:
-                if isinstance(out, AbstractBufferedFile):
-                    out.closed = True  # Azure's backend would commit even a discarded file
-                raise
-            opened.close()
-    finally:
-        os.umask(before)
+    # Some backends commit a file when it is closed. After an error, the transaction therefore discards it first.
+    with ExitStack() as opened, files.transaction:
+        out = opened.enter_context(files.open(path, "wb"))
+        try:
+            yield out
+        except BaseException:
+            if isinstance(out, AbstractBufferedFile):
+                out.closed = True  # Azure's backend would commit even a discarded file
+            raise
+        opened.close()
 
 
 @contextmanager
@@ -115,35 +105,13 @@ def _plain_file(files: Any, path: str) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def _webdav_file(files: Any, path: str) -> Iterator[BinaryIO]:
-    """Create a file with webdav4, which collects the data in a temporary file and uploads it when that is closed."""
-    out = files.open(path, "wb")
-    try:
-        yield out
-        out.close()
-    finally:
-        out.discard()  # otherwise the garbage collector would upload what a failure has left
-
-
-@contextmanager
 def _sftp_file(files: Any, path: str) -> Iterator[BinaryIO]:
-    """Create a file with paramiko's client. It is private until it is complete, and then gets the server's own mode."""
-    client = files.ftp
-    mode = stored_bytes = None
-    with client.open(path, "wb") as out:
-        try:
-            with suppress(OSError):  # a server may have no modes, or allow only uploads
-                if mode := client.stat(path).st_mode:
-                    client.chmod(path, 0o600)
-            yield out
-        except BaseException:
-            client.get_channel().settimeout(CLEANUP_TIMEOUT_S)  # Ctrl-C may have cut a request in half
-            raise
+    with sftp.private_file(files, path) as out:
+        yield out
         sent_bytes = out.tell()
-    with suppress(OSError):
-        stored_bytes = client.stat(path).st_size
-        if mode:
-            client.chmod(path, stat.S_IMODE(mode))
+    stored_bytes = None
+    with suppress(OSError):  # an account may allow only uploads
+        stored_bytes = files.size(path)
     if stored_bytes is not None and stored_bytes < sent_bytes:  # paramiko ignores an error from closing the file
         raise OSError(f"the server stored only {stored_bytes:,} of {sent_bytes:,} bytes; check its free space")
 
