@@ -23,6 +23,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import tauraft
 from tauraft.util.user_input import boolean, clean, listed, seconds, whole
+from tauraft.util.waits import wait_in_steps
 
 AnyCluster: TypeAlias = tauraft.Cluster | tauraft.Client
 
@@ -166,7 +167,7 @@ class _Shared:
             self._is_over.set()
 
     def started(self) -> AnyCluster:
-        self._is_over.wait(max(AGAIN_S, self._began_s + START_S - time.monotonic()))
+        wait_in_steps(self._is_over.wait, max(AGAIN_S, self._began_s + START_S - time.monotonic()))
         if self._cluster is not None:
             return self._cluster
         raise self._error or tauraft.NoLeader(

@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from tauraft.engine.failures import AsException, is_in_trio_task
 from tauraft.engine.running_blocks import despite_lost_holds
 from tauraft.types import as_seconds
+from tauraft.util import waits
 from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
@@ -263,7 +264,7 @@ class Tasks:
         pass
 
     def pause(self, seconds: float | timedelta) -> None:
-        self._closing.wait(as_seconds(seconds))
+        waits.wait_in_steps(self._closing.wait, as_seconds(seconds))
 
     def stop(self) -> None:
         self._closing.set()
@@ -272,7 +273,7 @@ class Tasks:
         give_up = time.monotonic() + as_seconds(patience)
         for thread in list(self._threads):
             if thread is not threading.current_thread() and thread.is_alive():
-                thread.join(max(0.0, give_up - time.monotonic()))
+                waits.join(thread, give_up - time.monotonic())
 
 
 class AsyncCalls:
@@ -437,10 +438,17 @@ class Calls:
 def _sync_result_of(returned: Any) -> Any:
     try:
         while isinstance(returned, Future):  # the function has submitted its work to an executor
+            waits.wait_in_steps(partial(_is_done_within, returned))
             returned = returned.result()
         return returned
     finally:
         del returned
+
+
+def _is_done_within(future: Future[Any], timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        future.exception(timeout_s)
+    return future.done()
 
 
 def _discard(result: object, function: Callable[..., object]) -> None:

@@ -7,6 +7,7 @@ and ``BackupWriter`` is its sync counterpart.
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -14,7 +15,6 @@ from typing import BinaryIO, Final
 
 from tauraft.engine.background import run_in_daemon_thread
 from tauraft.errors import InvalidArgument
-from tauraft.util.system import allocate_lock
 
 CLEANUP_WAIT_S: Final = 5.0  # a storage that hangs delays a cancellation by at most this long
 
@@ -40,7 +40,7 @@ class AsyncBackupWriter:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._receiver = _receiver(_checked(path))
-        self._stepping = allocate_lock()  # the thread of a cancelled step runs on, so the cleanup must wait for it
+        self._stepping = threading.Lock()  # the thread of a cancelled step runs on, so the cleanup must wait for it
 
     async def write(self, chunks: AsyncIterator[bytes]) -> int:
         """Write ``chunks``, and return the file's size in bytes."""

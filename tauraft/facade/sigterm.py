@@ -20,7 +20,7 @@ import sys
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from tauraft import errors
 from tauraft.engine.background import AsyncTasks, asyncio_loop_here
@@ -29,11 +29,10 @@ from tauraft.engine.bridge.calls import mailbox_here
 from tauraft.engine.bridge.scopes import thread_number
 from tauraft.facade.drain import DRAIN_POLL_S, Drain
 from tauraft.util.system import SAME_SIGTERM_S
+from tauraft.util.waits import CHECK_SIGNALS_S
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
-
-WAKE_EVERY_S: Final = 0.5
 
 # Called when a guard begins to wait for claims, and when it makes the block exit. It gets the application's new phase.
 OnStop: TypeAlias = Callable[[Literal["draining", "shutdown"]], None]
@@ -119,7 +118,7 @@ class AsyncSigtermGuard(_Handler):
         A signal does not interrupt the loop's wait if it arrives just before, or in another thread. trio avoids this with
         the process's only wakeup descriptor, but under asyncio that belongs to the application.
         """
-        self._timer = loop.call_later(WAKE_EVERY_S, self._keep_waking, loop)
+        self._timer = loop.call_later(CHECK_SIGNALS_S, self._keep_waking, loop)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if not self.has_come:

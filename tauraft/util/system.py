@@ -10,12 +10,9 @@ checks both rules.
 
 from __future__ import annotations
 
-import _thread
 import io
-import math
 import os
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -23,10 +20,8 @@ from functools import partial
 from typing import Any, Final
 
 IS_POSIX: Final = sys.platform != "win32"
-CHECK_SIGNALS_S: Final = 0.1  # the longest delay of Ctrl-C on Windows
 # SIGTERMs within this time count as one, because a wrapper such as `uv run` forwards one that the whole service got.
 SAME_SIGTERM_S: Final = 1.0
-_LONGEST_WAIT_S: Final = 86_400.0
 
 
 def require_posix(what: str, instead: str, *, option: str = "") -> None:
@@ -35,30 +30,6 @@ def require_posix(what: str, instead: str, *, option: str = "") -> None:
         from tauraft.errors import InvalidOption
 
         raise InvalidOption(f"{what} is not available on Windows; {instead}", option=option)
-
-
-class InterruptibleLock:
-    """A lock for Windows, where a wait for a plain lock ignores Ctrl-C and cannot have a timeout of over 49 days.
-
-    It divides a wait into shorter ones, between which Python runs the signal handlers.
-    """
-
-    __slots__ = ("_lock", "release")
-
-    def __init__(self) -> None:
-        self._lock = _thread.allocate_lock()
-        self.release = self._lock.release
-
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the lock, as ``threading.Lock.acquire`` does."""
-        step_s = CHECK_SIGNALS_S if threading.get_ident() == threading.main_thread().ident else _LONGEST_WAIT_S
-        left_s = 0 if not blocking else math.inf if timeout < 0 else timeout
-        deadline_s = monotonic_ns() / 1e9 + left_s
-        while not self._lock.acquire(True, min(step_s, left_s)):
-            left_s = deadline_s - monotonic_ns() / 1e9
-            if left_s <= 0:
-                return False
-        return True
 
 
 if sys.platform != "win32":
@@ -70,7 +41,6 @@ if sys.platform != "win32":
     BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     boottime_ns = partial(time.clock_gettime_ns, BOOT_CLOCK)
     monotonic_ns = time.monotonic_ns
-    allocate_lock = _thread.allocate_lock
     yield_processor = os.sched_yield
     set_mode = os.fchmod
 
@@ -127,7 +97,6 @@ else:
     # This is QueryPerformanceCounter, which counts sleep and hibernation (SAFETY 17). ``time.monotonic`` advances in
     # steps of 16 ms before Python 3.13. ``partial`` hides the clock from freezegun, which replaces module attributes.
     boottime_ns = monotonic_ns = partial(time.perf_counter_ns)
-    allocate_lock = InterruptibleLock
     yield_processor = partial(time.sleep, 0)
 
     def set_mode(descriptor: int, mode: int) -> None:

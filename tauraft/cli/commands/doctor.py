@@ -16,6 +16,7 @@ from tauraft.cli import Output, pass_client, to_json
 from tauraft.errors import TauraftError, Unavailable
 from tauraft.hookspecs.plugin_finder import call_each, list_of
 from tauraft.types import Examination, Finding, MemberHealth
+from tauraft.util import waits
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -77,7 +78,7 @@ def _plugin_findings(client: Client) -> list[Finding]:
         # The thread is a daemon, so that a check that hangs cannot keep the command from ending.
         thread = threading.Thread(target=run, name="tauraft doctor", daemon=True)
         thread.start()
-        thread.join(PLUGIN_TIMEOUT_S)
+        waits.join(thread, PLUGIN_TIMEOUT_S)
         if not result.done():
             raise TimeoutError(f"the plugin's tauraft_doctor check did not finish within {PLUGIN_TIMEOUT_S:g} s")
         return result.result()

@@ -20,16 +20,17 @@ from __future__ import annotations
 
 import sys
 import threading
+from _thread import allocate_lock
 from collections import deque
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from tauraft.engine.background import asyncio_loop_here
 from tauraft.engine.running_blocks import blocks_here, note_loss_seen
 from tauraft.util import forks
-from tauraft.util.system import allocate_lock
+from tauraft.util.waits import CHECK_SIGNALS_S, wait_in_steps
 
 if TYPE_CHECKING:
     import asyncio
@@ -88,7 +89,7 @@ class Waiter:
         await self.mailbox.park(self)  # type: ignore[union-attr]
 
     def wait_blocking(self, timeout: float | None = None) -> bool:
-        return bool(self.handle.acquire(True, -1 if timeout is None else timeout))
+        return wait_in_steps(partial(self.handle.acquire, True), timeout)
 
 
 @cache
@@ -500,7 +501,8 @@ class Pending(Reply):
     def run(self, call: Call) -> Any:
         try:
             self._way.post(call, self)  # inside the try, because Ctrl-C often arrives while this wakes the engine
-            self.handle.acquire()
+            if not self.handle.acquire(True, CHECK_SIGNALS_S):  # most answers come within this first step
+                self.wait_blocking()
             return self._given()
         except BaseException:
             self._given_up()
