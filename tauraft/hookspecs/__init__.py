@@ -279,7 +279,7 @@ def tauraft_node_started(node: NodeInfo) -> None:
 
 @hookspec
 def tauraft_node_stopping(node: NodeInfo) -> None:
-    """Report that a node of this process is about to close.
+    """Report that a node of this process is about to close, or to move to another process.
 
     Called on the hook thread while the node still serves requests. The node waits up to 5 s for it.
     """

@@ -101,12 +101,17 @@ class Pace:
 
 
 async def accept_each(
-    listener: socket.socket, take: Callable[[socket.socket], object], spare: int = 0, refusal: bytes = b""
+    listener: socket.socket,
+    take: Callable[[socket.socket], object],
+    spare: int = 0,
+    refusal: bytes = b"",
+    on_shortage: Callable[[], object] = lambda: None,
 ) -> None:
     """Pass each new connection to ``take`` until cancelled, and then close ``listener``.
 
     ``take`` must neither block nor raise. ``spare`` is the number of file descriptors to leave for other listeners.
-    ``refusal`` is sent on a connection that is closed for lack of descriptors.
+    ``refusal`` is sent on a connection that is closed for lack of descriptors. ``on_shortage`` is called whenever that
+    lack closes or delays a connection.
 
     Only one connection is accepted in each pass of the event loop, whereas many open connections are read. Accepting the
     whole backlog would let a burst of handshakes delay the renewals of connected clients (docs/internals/fairness.md).
@@ -121,6 +126,7 @@ async def accept_each(
             except OSError as error:
                 if is_transient(error):
                     shortages.note(error)
+                    on_shortage()
                 else:
                     log.info("a connection could not be accepted: %s", error)
                 # The connection may stay in the backlog, so retrying immediately would be a busy loop.
@@ -130,6 +136,7 @@ async def accept_each(
             if not is_among_the_last(sock, spare):
                 take(sock)
                 continue
+            on_shortage()
             peer_log.warning(
                 "a connection was refused: %d file descriptors are open, and the rest are reserved for storage; "
                 "raise `ulimit -n`",

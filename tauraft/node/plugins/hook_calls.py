@@ -224,6 +224,7 @@ class HookCalls:
         """Deliver notifications until this task is cancelled."""
         if self._hooks is None:
             return
+        self._sinks.clear()  # a process that has handed the node over may run it again
         for plugin, hook, call in self._calls("tauraft_metrics"):
             with self.failures.contained(plugin, hook):
                 for sink in call():
