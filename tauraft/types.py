@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-Consistency: TypeAlias = Literal["linearizable", "lease", "stale"]
+Consistency: TypeAlias = Literal["linearizable", "stale"]
 Health: TypeAlias = Literal["healthy", "catching-up", "slow", "disk-full", "missing-plugin", "unreachable", "unknown"]
 Revision: TypeAlias = int
 Bytes: TypeAlias = bytes | str  # str is stored as UTF-8; results are always bytes

@@ -8,7 +8,7 @@ taken away. Both run in the engine, so they work even while the caller's own thr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
@@ -323,9 +323,7 @@ class EngineTenure(SignalState):
         if self._expected is not None:
             self._expect_no_more(self._expected)
 
-    def end_by(
-        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]] = ()
-    ) -> SignalState:
+    def end_by(self, command: Command[Any], *, what: str) -> SignalState:
         self.end()
         return self._caller.end_hold(self._life, command, what)
 

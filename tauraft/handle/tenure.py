@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -97,14 +97,12 @@ class Tenure(Protocol):
     def end(self) -> None:
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
 
-    def end_by(
-        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]] = ()
-    ) -> bridge.SignalState:
+    def end_by(self, command: Command[Any], *, what: str) -> bridge.SignalState:
         """Call ``end()``, and submit ``command`` without waiting. The command must be one that never blocks.
 
         The command must name the hold by its token, because it is repeated in the next session if this one is lost.
 
-        As with ``submit_soon``, it takes effect before later calls. ``overtaken_by`` is accepted and has no effect.
+        As with ``submit_soon``, it takes effect before later calls.
 
         The returned flag is set when the command is answered or given up. Unless the command has succeeded, a
         warning is logged, which calls it ``what``.

@@ -293,18 +293,25 @@ def test_a_client_of_a_replica_that_halted_for_good_is_told_why(tmp_path: Path) 
         Client(NAMESPACE, data_dir=tmp_path / "node", stale=True).start(timeout=1)
 
 
-@pytest.mark.parametrize(("option", "value", "text"), [("lease_reads", True, "1")])
-def test_an_unimplemented_option_is_refused_as_argument_variable_or_file_entry(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, value: Any, text: str
+def test_the_consistency_lease_is_refused_with_its_replacement() -> None:
+    cluster = Cluster(NAMESPACE, storage="memory", discovery=[], expect=1)
+    with cluster, pytest.raises(errors.InvalidArgument, match="must be linearizable or stale, got 'lease'"):
+        cluster.kv.get("key", consistency="lease")
+
+
+@pytest.mark.parametrize("value", [False, True])
+def test_lease_reads_is_refused_with_its_upgrade_step_as_argument_variable_or_file_entry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value: bool
 ) -> None:
-    with pytest.raises(errors.InvalidOption, match=f"{option}: .* not implemented") as told:
-        Cluster(NAMESPACE, **{option: value})
-    assert told.value.option == option
-    monkeypatch.setenv(f"TAURAFT_{option.upper()}", text)
-    with pytest.raises(errors.InvalidOption, match="not implemented"):
+    step = "this option no longer exists; delete it, because reads are linearizable"
+    with pytest.raises(errors.InvalidOption, match=f"lease_reads: {step}") as told:
+        Cluster(NAMESPACE, lease_reads=value)
+    assert told.value.option == "lease_reads"
+    monkeypatch.setenv("TAURAFT_LEASE_READS", str(value))
+    with pytest.raises(errors.InvalidOption, match=f"TAURAFT_LEASE_READS: {step}"):
         Cluster(NAMESPACE)
-    monkeypatch.delenv(f"TAURAFT_{option.upper()}")
+    monkeypatch.delenv("TAURAFT_LEASE_READS")
     monkeypatch.chdir(tmp_path)
-    Path("tauraft.toml").write_text(f"{option} = {json.dumps(value)}", encoding="utf-8")
-    with pytest.raises(errors.InvalidOption, match=f"tauraft.toml: {option}: .* not implemented"):
+    Path("tauraft.toml").write_text(f"lease_reads = {json.dumps(value)}", encoding="utf-8")
+    with pytest.raises(errors.InvalidOption, match=f"tauraft.toml: lease_reads: {step}"):
         Cluster(NAMESPACE)

@@ -45,7 +45,7 @@ def put(client: Client, key: str, value: str, ttl: float | None, if_revision: in
 @click.argument("key")
 @click.option(
     "--consistency",
-    type=click.Choice(["linearizable", "lease", "stale"]),
+    type=click.Choice(["linearizable", "stale"]),
     default="linearizable",
     help="The consistency of the read.",
 )
