@@ -89,13 +89,10 @@ def test_a_snapshot_before_the_upgrade_keeps_the_written_values(tmp_path: Path) 
     assert started.stdout.split() == written, started.stderr
 
 
-def test_without_a_snapshot_the_start_fails_and_recover_replaces_the_written_values(tmp_path: Path) -> None:
+def test_without_a_snapshot_the_start_replaces_the_written_values_and_logs_that(tmp_path: Path) -> None:
     host = Host(tmp_path)
     _, stamp = host.write_with_the_release(takes_snapshot=False)
-    refused = host.run_upgraded("-c", PROGRAM, "read")
-    assert (refused.returncode, refused.stdout) == (1, "") and "recover" in refused.stderr, refused.stderr
-
-    recovered = host.run_upgraded(*printed_command("recover"), "--yes")
-    assert recovered.returncode == 0, recovered.stderr
-    other, replayed = host.run_upgraded("-c", PROGRAM, "read").stdout.split(maxsplit=1)
+    started = host.run_upgraded("-c", PROGRAM, "read")
+    assert "gave tauraft.kv other rows" in started.stderr and started.returncode == 0, started.stderr
+    other, replayed = started.stdout.split(maxsplit=1)
     assert other == "kept" and replayed.strip() != stamp
