@@ -39,7 +39,8 @@ def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -
     target = replace(target, namespace=target.required_namespace())
     told: dict[str, Any] = {}
     if keep or not import_missing_keys:
-        with target.client() as client:
+        # The cluster may open no session until it is healed.
+        with target.client(stale=True, connect_s=target.timeout) as client:
             told = dict(client.heal(keep, keep_ids=keep_ids))
     lines = [
         f"cluster {gone} is dissolved, and its nodes are joining {told['kept']}" for gone in told.get("dissolved", ())

@@ -301,7 +301,7 @@ def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[F
                 said.setdefault(re.sub(_CHANGING_FIGURES, "", text), (text, []))[1].append(one["name"])
     answering = sum("error" not in one for one in told)
     for text, names in said.values():
-        # The cluster works, but its data is not protected as configured, or a second cluster grants the same locks.
+        # The data is not protected as configured, no clients are served, or a second cluster grants the same locks.
         # No release gives the warning about a split brain a topic.
-        is_urgent = topics.get(text) == "backup" or text.startswith("SplitBrain:")
+        is_urgent = topics.get(text) in ("backup", "gate") or text.startswith("SplitBrain:")
         yield Finding(is_urgent, text if len(names) == answering else f"{', '.join(names)}: {text}", "")

@@ -18,7 +18,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     labels = (("namespace", replica.namespace),)
     raft, machine, proposer = replica.raft, replica.machine, replica.proposer
     membership = raft.membership
-    accepts = replica.condition.accepts_commands
+    accepts = replica.condition.accepts_commands and not replica.gate.reason
     newest = max(raft.commit, replica.trust.last_of_leader(raft.term))
     own = replica.health.own()
     for name, value in {

@@ -203,6 +203,8 @@ def topics(replica: Replica) -> dict[str, str]:
         found[replica.suspension.reason] = f"disk-full {replica.peer_id}"
     elif replica.raft.leader is None:
         found[voters_running(replica)] = "no-leader"
+    if reason := replica.gate.reason:
+        found[reason] = "gate"
     return found
 
 

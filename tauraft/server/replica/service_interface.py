@@ -16,6 +16,7 @@ from tauraft.fsm import Message, Query
 from tauraft.protocol.calls import VersionStanding
 from tauraft.records import dataclass
 from tauraft.server.replica.condition import Trouble
+from tauraft.server.replica.gate import Gate
 from tauraft.server.state_machine import ChangeLog, Item, Outcome, SessionEvent, StoredState
 
 
@@ -51,6 +52,7 @@ class ServedReplica(Protocol):
     peer_id: str
     namespace: str
     cluster_id: bytes
+    gate: Gate
     read_lag_ns: int  # see ``Timing``
     on_trouble: Callable[[Trouble], object]  # called when the replica stops writing or applying its log
 
@@ -73,13 +75,14 @@ class ServedReplica(Protocol):
 
     @property
     def unavailable_reason(self) -> str:
-        """Return a short explanation of why there is no leader, or "" if there is one or an election has just begun."""
+        """Return why there is no leader or why the gate is closed, and otherwise "". A brief election has no reason."""
 
     def propose(self, items: Sequence[Item]) -> list[Item]:
         """Queue commands for the log, or forward them to the leader. They may be lost silently if the leader changes.
 
         Return the commands that did not fit into the queue. Raise ``InvalidCommand`` if a payload cannot be decoded,
-        and ``NoLeader`` if no leader is known. After an error, none of the commands is accepted.
+        and ``NoLeader`` if no leader is known. After an error, none of the commands is accepted. A closed gate drops
+        the commands of clients.
         """
 
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:

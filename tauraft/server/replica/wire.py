@@ -11,6 +11,7 @@
 - ``REPORT`` carries a member's assessment of its own health (``health/frames.py``).
 - ``VIEW`` carries the leader's assessment of every member's health.
 - ``HEARTBEATS`` carries the heartbeats of many idle namespaces, and ``REPLIES`` answers them (``coalescer.py``).
+- ``GATE`` carries the reason why the leader serves no clients (``gate.py``).
 
 A replica ignores kinds of frame that it does not know. The high four bits of the first byte are the format number, and
 tests/golden has reference encodings. The decoder does not trust peers to send well-formed frames, and raises
@@ -50,6 +51,7 @@ FORMAT = 1
 RAFT, FORWARD, PULL, CHUNK, EXCLUDED, MISMATCH, WHO, MEMBERS, WANT, UNATTENDED, REPORT, VIEW, HEARTBEATS, REPLIES = (
     FORMAT << 4 | kind for kind in range(14)
 )
+GATE = FORMAT << 4 | 14
 
 
 class WireError(Exception):

@@ -159,7 +159,7 @@ class CommandService:
             on_unanswered=self._suspect_trouble,
         )
         self._sweep_at = NEVER
-        self._unavailable_reason = ReasonTeller(replica, clock, self._ends, self._relayed)
+        self._unavailable_reason = ReasonTeller(replica, clock, self._ends, self._relayed, self._gate_opened)
         self._wake = trio.Event()
         self._is_in_turn = False
         self._speaker: ClientConnection | None = None  # the client that sent the latest message
@@ -464,8 +464,7 @@ class CommandService:
             if now >= keepalives.ask_at_ns:
                 keepalives.ask_clients(now)
                 self._watches.bookmark()
-            if now >= self._unavailable_reason.due_ns:
-                self._unavailable_reason.look()
+            self._unavailable_reason.look_if_due(now)
             if now >= self._sweep_at:
                 self._sweep(now)
 
@@ -530,8 +529,7 @@ class CommandService:
         )
         if leader is not None:
             end.deliver(LeaderIs(leader.peer_id, leader.addresses[:MAX_ADDRESSES]))
-        else:
-            self._unavailable_reason.tell(end)
+        self._unavailable_reason.tell(end)
 
     def _tell_members(self) -> None:
         """Send the member list again to clients in other processes, because a member's address has changed."""
@@ -750,11 +748,18 @@ class CommandService:
         # that lock would look free here. The replica lists only the sessions of its own host.
         self._dead_processes.lost_link([session], self._replica.presences().get(session, ""))
 
-    def leader_changed(self, leader: LeaderInfo | None) -> None:
+    def _tell_leader(self, leader: LeaderInfo | None) -> None:
         says = LeaderIs(leader.peer_id, leader.addresses[:MAX_ADDRESSES]) if leader is not None else LeaderIs("", ())
         for end in list(self._ends):
             if end not in self._relayed:
                 end.deliver(says)
+
+    def _gate_opened(self) -> None:
+        self._tell_leader(self._replica.leader)  # clients then forget the reason, and repeat their keepalives
+        self._propose_now(self._changes.retry_all())
+
+    def leader_changed(self, leader: LeaderInfo | None) -> None:
+        self._tell_leader(leader)
         if leader is None:
             self._suspect_trouble()
         elif self.relay is not None:

@@ -1,4 +1,4 @@
-"""Logs why the cluster has no leader, and sends that reason to clients so that they can include it in their errors.
+"""Logs why the cluster has no leader or its gate is closed, and sends that reason to clients for their errors.
 
 ``server.replica.diagnostics.no_leader_reason`` determines the reason.
 """
@@ -16,13 +16,17 @@ from tauraft.util.logs import get_logger
 _log = get_logger("tauraft.command_service")
 LOOK_EVERY_NS: Final = SECOND_NS
 SAY_AGAIN_NS: Final = 60 * SECOND_NS  # the least time between log lines, because members may come and go for hours
+# A new cluster's gate is closed until its first members have joined, which is worth no warning.
+BRIEF_CLOSURE_NS: Final = 3 * SECOND_NS
+LOOK_AT_GATE_NS: Final = SECOND_NS // 10
 NEVER: Final = 1 << 62
 
 
 class ReasonTeller:
-    """Sends the reason for an outage to the client connections in ``ends``. Call ``look`` at the time ``due_ns``.
+    """Sends the reason for an outage to the client connections in ``ends``.
 
-    The connections in ``relayed`` are left out, because another member serves them.
+    Call ``look_if_due`` at the time ``due_ns``, and regularly while clients wait. The connections in ``relayed`` are left
+    out, because another member serves them. ``on_opened`` is called when a closed gate has opened.
     """
 
     def __init__(
@@ -31,20 +35,49 @@ class ReasonTeller:
         clock: Callable[[], int],
         ends: Collection[ClientConnection],
         relayed: Collection[ClientConnection],
+        on_opened: Callable[[], object],
     ) -> None:
         self._replica, self._clock, self._ends, self._relayed = replica, clock, ends, relayed
         self.due_ns = 0 if replica.leader is None else NEVER
         self._told = ""
-        self._logged, self._log_at_ns = "", 0
+        self._logged, self._logged_of_gate, self._log_at_ns = "", "", 0
+        self._on_opened = on_opened
+        self._closed_ns: int | None = None  # when the gate was first seen closed, until it is seen open
 
-    def look(self) -> None:
-        now_ns, reason = self._clock(), self._replica.unavailable_reason
-        self.due_ns = now_ns + LOOK_EVERY_NS
+    def look_if_due(self, now_ns: int) -> None:
+        if now_ns < self.due_ns and (self.due_ns != NEVER or not self._replica.gate.reason):
+            return
+        reason = self._replica.unavailable_reason
         if reason and reason != self._told:
             self._told = reason
             for end in list(self._ends):
                 if end.is_greeted and end not in self._relayed:
                     end.deliver(not_served(reason))
+        if reason and reason == self._replica.gate.reason:
+            self._gate_is_closed(reason, now_ns)
+        elif self._replica.leader is None:
+            self._has_no_leader(reason, now_ns)
+        else:
+            self._gate_is_open()
+
+    def _gate_is_closed(self, reason: str, now_ns: int) -> None:
+        self.due_ns = now_ns + LOOK_AT_GATE_NS
+        if self._closed_ns is None:
+            self._closed_ns = now_ns
+        if reason != self._logged_of_gate and now_ns - self._closed_ns >= BRIEF_CLOSURE_NS:
+            self._logged_of_gate = reason
+            _log.warning("%s is %s", self._replica.namespace, reason)
+
+    def _gate_is_open(self) -> None:
+        if self._logged_of_gate:
+            _log.warning("%s serves clients now", self._replica.namespace)
+        was_closed = self._closed_ns is not None
+        self._told, self._logged_of_gate, self._closed_ns, self.due_ns = "", "", None, NEVER
+        if was_closed:
+            self._on_opened()
+
+    def _has_no_leader(self, reason: str, now_ns: int) -> None:
+        self.due_ns = now_ns + LOOK_EVERY_NS
         if reason and reason != self._logged and now_ns >= self._log_at_ns:
             self._logged, self._log_at_ns = reason, now_ns + SAY_AGAIN_NS
             # A replica that is suspended, or that forwards its clients' requests to another member, may not hear from a
@@ -59,7 +92,7 @@ class ReasonTeller:
             end.deliver(not_served(self._told))
 
     def leader_changed(self, leader: LeaderInfo | None) -> None:
-        self._told, self.due_ns = "", self._clock() if leader is None else NEVER
+        self._told, self.due_ns = "", self._clock() if leader is None or self._closed_ns is not None else NEVER
         if leader is not None and self._logged:
             self._logged = ""
             _log.warning("%s has a leader again: %s", self._replica.namespace, leader.peer_id)

@@ -104,6 +104,9 @@ class PendingCommands:
 
     def answer(self, index: int, outcomes: Iterable[Outcome]) -> None:
         """Send the outcomes of the log entry at ``index`` to the clients that wait for them."""
+        if self._replica.gate.reason:
+            self._withhold(outcomes)
+            return
         # Hold each answer back until we know whether the next is for the same client, so that they can share a write.
         last: tuple[ClientConnection, Answer] | None = None
         for outcome in outcomes:
@@ -121,6 +124,14 @@ class PendingCommands:
             last = pending.end, Answer(outcome.session, outcome.sequence, index, outcome.kind, data)
         if last is not None:
             last[0].deliver(last[1])
+
+    def _withhold(self, outcomes: Iterable[Outcome]) -> None:
+        """Leave the answers to the first sweep after the gate has opened, because a timer may have granted a hold."""
+        for outcome in outcomes:
+            key = (outcome.session, outcome.sequence)
+            if key in self.tickets:
+                self.pending[key] = self.tickets.pop(key)
+                self._sweep_soon()
 
     def not_proposed(self, items: Iterable[Item]) -> None:
         """Record that the replica was too busy to accept ``items``, so that the next sweep proposes them again."""
@@ -191,6 +202,10 @@ class PendingCommands:
 
     def _look(self, key: Key, pending: _Pending) -> bool:
         """Answer a command from the applied state if possible. Return True if it still has to be proposed."""
+        if self._replica.gate.reason:  # SAFETY 109
+            pending.next_try_ns = self._clock() + SWEEP_NS
+            self._sweep_soon()
+            return False
         try:
             stored = self._replica.stored(*key)
         except errors.SessionLost:

@@ -132,7 +132,7 @@ class Requests:
 
     def confirm(self) -> None:
         """Request a single read index for all waiting requests."""
-        if self._unconfirmed and self._replica.leader is not None:
+        if self._unconfirmed and self._replica.leader is not None and not self._replica.gate.reason:
             self._try_again()
         if self._waiting:
             asked, self._waiting = self._waiting, []
@@ -158,6 +158,8 @@ class Requests:
 
     def _confirmed(self, asked: list[_Waiting], number: int, index: int | None) -> None:
         self.asked.pop(number, None)
+        if self._replica.gate.reason:
+            index = None  # SAFETY 109
         suspension = self._replica.suspension if index is None else None
         for waiting in asked:
             if index is None and not waiting.end.is_closed and (suspension is None or waiting.refuse is None):

@@ -16,6 +16,7 @@ from tauraft.engine.engine import Engine
 from tauraft.fsm import FSM, Message, Query
 from tauraft.protocol.calls import VersionStanding
 from tauraft.protocol.system import Activate, Tick
+from tauraft.server.replica.gate import Gate
 from tauraft.server.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
 from tauraft.server.service.command_service import CommandService
 from tauraft.server.state_machine import levels
@@ -62,6 +63,7 @@ class MachineReplica:
         return self.machine.change_log
 
     unavailable_reason = ""
+    gate = Gate()
 
     @property
     def is_leader(self) -> bool:

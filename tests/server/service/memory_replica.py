@@ -22,6 +22,7 @@ from tauraft.keys import Rank
 from tauraft.protocol import AnswerKind, LeaderIs, Link, LinkUser, ToClient, ToReplica, system as system
 from tauraft.protocol.acknowledged import Acknowledged
 from tauraft.protocol.calls import VersionStanding
+from tauraft.server.replica.gate import Gate
 from tauraft.server.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
 from tauraft.server.service.command_service import CommandService
 from tauraft.server.state_machine.batch import Item
@@ -77,6 +78,7 @@ class MemoryReplica:
     peer_id, namespace, cluster_id = "A", "/raft/test", b"c"
     suspension: Suspension | None = None
     unavailable_reason = ""
+    gate = Gate()
 
     def __init__(self) -> None:
         self.applied_index = 0

@@ -19,11 +19,12 @@ MAJORITY_ADVICE: Final = (
 def unavailable_reason(replica: Replica) -> str:
     """Return a short explanation of why the replica cannot serve requests.
 
-    Return "" while there is a leader, and for the first 3 s without one, because a normal election can take that long.
+    While there is a leader, only a closed gate is a reason. The same holds for the first 3 s without a leader, because a
+    normal election can take that long.
     """
     since = replica.leaderless_since_ns
     if replica.raft.leader is not None or replica.clock_ns() - since < SPEAK_AFTER_NS:
-        return ""
+        return replica.gate.reason
     if replica.suspension is not None:
         return replica.suspension.reason
     membership = replica.raft.membership

@@ -68,8 +68,8 @@ class Rivals:
 
     def _text(self, other: bytes) -> str:
         return (
-            f"SplitBrain: two clusters of this name have data, this one ({self._own_id.hex()}) and {other.hex()}, and "
-            "both keep running.\n"
+            f"SplitBrain: two clusters of this name have data, this one ({self._own_id.hex()}) and {other.hex()}. "
+            "They grant the same locks, unless one of them reports that it serves no clients.\n"
             "  - Run `tauraft heal --keep ID` to keep one of them and archive the other, whose writes are not merged. "
             "`heal` needs a leader in both clusters.\n"
             "  - If the cluster to discard has lost its majority for good, as after `tauraft recover`, stop its nodes and "

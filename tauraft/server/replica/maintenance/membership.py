@@ -82,6 +82,8 @@ class MembershipUpkeep:
         do not count towards the number, because they are due to be replaced.
         """
         voters = len(membership.voters)
+        if voters == 1 and self._replica.gate.reason:
+            return None  # another leader might not know why the gate is closed (SAFETY 109)
         for size in RUNG_SIZES:
             if voters < size <= self._max_voters and voters - len(dead) + len(caught_up) >= size:
                 return DueChange(
