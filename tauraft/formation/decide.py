@@ -11,6 +11,8 @@ The *genesis* is the record that founds a cluster. These are the rules in order 
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
 - Once the backup folder shows that its cluster has ended, only the peers that still answer count.
 - The node waits while it can reach a new node that differs from it in having a ``backup_url``.
+- Unless its options let it found a cluster alone, a node waits for a majority of the nodes in ``peers``. Without
+  ``expect``, it also waits for three nodes if its discovery searches a network.
 - With ``expect=N``, the node waits for at least N nodes, and then uses Paxos to choose one genesis. All new nodes that
   it can reach must agree, and fewer than N of the nodes that it knows may be missing. If a peer that is not in a cluster
   yet runs without ``expect``, the node lets that peer found the cluster, and then joins.
@@ -39,6 +41,7 @@ from tauraft.records import dataclass
 
 SILENT_AFTER_S = 3.0
 AGREED_ROUNDS = 2
+NETWORK_FOUNDERS = 3  # discovery does not say how many nodes exist, and this is a majority of up to five
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,8 @@ class Options:
     force_bootstrap: bool = False
     max_voters: int = 5
     must_join: bool = False  # the node has a join token, so a cluster already exists
+    may_be_alone: bool = True  # the user has let the node found a cluster alone, although it may know of other hosts
+    searches_network: bool = False  # the node's discovery can find nodes on other hosts
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +120,7 @@ class Situation:
     has_backup_url: bool = False
     # The peer ids and addresses that refused the last connection, each with the reason. They affect only the texts.
     refusals: tuple[tuple[str, str], ...] = ()
+    listed: int = 1  # how many nodes ``peers=`` names, together with this node
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +224,23 @@ def decide(situation: Situation) -> Step:
     if options.expect is not None:
         return _with_expect(situation, options.expect, own)
     return _without_expect(situation, own)
+
+
+def founders_needed(situation: Situation) -> int:
+    """Return how many nodes, including this one, a new cluster needs before it may serve clients (SAFETY 110)."""
+    options = situation.options
+    if options.force_bootstrap:
+        return 1
+    if options.may_be_alone:
+        return options.expect or 1
+    majority = situation.listed // 2 + 1
+    if options.expect is not None:
+        return max(options.expect, majority)
+    # A node with ``expect`` lets this one found the cluster, so its user's number must outrank the default.
+    chosen = [report.expect for report in live_undecided(situation) if report.expect is not None]
+    if 1 in chosen:
+        return 1
+    return max(majority, min([NETWORK_FOUNDERS, *chosen]) if options.searches_network else 1)
 
 
 def with_backups(step: WriteGenesis | StartAlone | Propose, verdict: BackupVerdict, own: Voter) -> Step:
@@ -354,12 +377,13 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
     missing = sorted(known - acceptors)
     # The nodes that a ballot leaves out must be too few to hold a ballot of their own.
     smallest_group = min([expect, *(peer.report.expect or 1 for peer in situation.peers if peer.report is not None)])
-    is_too_few, may_have_rival = len(acceptors) < expect, len(missing) >= smallest_group
+    needed = founders_needed(situation)
+    is_too_few, may_have_rival = len(acceptors) < needed, len(missing) >= smallest_group
     if others and (is_too_few or may_have_rival):
         differing = ", ".join(f"{names(situation, [report.peer_id])} has expect={report.expect}" for report in others)
         return Wait(f"this node has expect={expect}, but {differing}; start all nodes with the same value")
     if is_too_few:
-        return Wait(too_few(situation, acceptors, expect))
+        return Wait(too_few(situation, acceptors, needed))
     if may_have_rival:
         return Wait(
             f"the nodes {names(situation, missing)} were running but do not answer, and they may have formed a "
@@ -398,6 +422,8 @@ def _finish_search(situation: Situation, expect: int) -> Wait | None:
     if len(silent) >= expect and situation.age_s < until_s:
         return Wait(f"nobody has answered at {names(situation, silent)} yet")
     until_s = situation.began_s + min(max((one.minimum_s for one in situation.discoverers), default=0.0), window_s)
+    if expect == 1 and situation.age_s < until_s:  # nothing else keeps a late node from overlooking the cluster
+        return Wait("waiting for discovery to finish")
     if len(_known(situation)) > expect and situation.age_s < until_s:
         return Wait(f"more than {expect} nodes are starting; waiting for discovery to find all of them")
     return None
@@ -425,8 +451,12 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
         if peer.peer_id not in heard and (peer.is_awaited or (peer.report is None and age < window))
     ]
     author = _author(situation, [report for report in reports if report.expect is None])
+    needed = founders_needed(situation)
+    shortage = too_few(situation, {situation.peer_id, *heard}, needed) if 1 + len(heard) < needed else ""
     if author != situation.peer_id:
-        return DeferTo(author, f"waiting for {names(situation, [author])} to form the cluster")
+        return DeferTo(author, shortage or f"waiting for {names(situation, [author])} to form the cluster")
+    if shortage:
+        return Wait(shortage)
     minimum_s = max((one.minimum_s for one in situation.discoverers), default=window)
     until_s = situation.began_s + min(minimum_s, window)
     if age < until_s:

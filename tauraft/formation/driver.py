@@ -22,6 +22,7 @@ from typing import Final, Protocol
 import trio
 
 from tauraft.discovery.discovery import Discoverer, Found
+from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import DataDirectoryError, TauraftError, WrongKey
 from tauraft.formation import decide as steps, messages
 from tauraft.formation.genesis import Acceptor, AcceptorRecord, Ballot, Dissolved, Genesis, Proposer, Voter
@@ -40,7 +41,7 @@ from tauraft.transport.transport import (
     Transport,
     TransportError,
 )
-from tauraft.util.addresses import plain
+from tauraft.util.addresses import is_name, plain, split_address
 from tauraft.util.host_faults import is_transient
 from tauraft.util.logs import get_logger
 
@@ -199,6 +200,7 @@ class Formation:
         self._wrong_key: WrongKey | None = None  # set if a peer that this node contacted has a different key
         self._last_refusals: dict[str, str] = {}  # as in ``Situation.refusals``
         self._round = 0
+        self.founded_for = 0  # how many nodes the cluster had to have, if this node has just founded it
         self._chosen: Genesis | None = None  # a chosen genesis in which this node is not a voter
         self._membership: Membership | None = None
         self._heard = trio.Event()
@@ -218,6 +220,11 @@ class Formation:
     def became_member(self, membership: Membership) -> None:
         """Forward all further join requests to ``membership``. Called once the node's replica is running."""
         self._membership = membership
+
+    @property
+    def founders_needed(self) -> int:
+        """How many members this node's own options ask for in a new cluster. Use it after ``form`` has returned."""
+        return steps.founders_needed(replace(self._situation(), peers=()))
 
     async def invite(self, peer_id: str, addresses: Sequence[str]) -> bool:
         """Tell a node that is searching for a cluster about this one, so that it asks to join.
@@ -380,6 +387,8 @@ class Formation:
                 self._check_founding()
             formed = await self._perform(step)
             if formed is not None:
+                if not isinstance(step, steps.ContactKnownMembers | steps.JoinCluster):
+                    self.founded_for = steps.founders_needed(situation)
                 return formed
             reason = getattr(step, "reason", "")
             if self._chosen is not None and isinstance(step, steps.Propose):
@@ -423,7 +432,7 @@ class Formation:
                     name_of(peer_id, peer.addresses) for peer_id, peer in self._peers.items() if peer.report is None
                 ]
                 searched = [one.name for one in self._discoverers if one.minimum_s]
-                if (silent or searched) and not self._options.force_bootstrap:
+                if (silent or searched) and self._options.may_be_alone and not self._options.force_bootstrap:
                     log.warning(
                         "%s: %s, so this node forms a cluster alone, which later nodes will join. Nodes that cannot "
                         "find it form SEPARATE clusters, which grant the same locks; set expect=N to wait for at least "
@@ -930,4 +939,15 @@ class Formation:
             uses_dns=self._places.has_names,
             has_backup_url=self._ask_backups is not None,
             refusals=tuple(sorted(self._last_refusals.items())),
+            listed=self._count_listed(),
         )
+
+    def _count_listed(self) -> int:
+        """Return how many nodes ``peers=`` names, together with this one. A silent address counts as another node."""
+        listed = [found for one in self._discoverers if one.name == StaticDiscoverer.name for found in one.look()]
+        nodes = {self._transport.peer_id, *(found.peer_id for found in listed if found.peer_id is not None)}
+        addresses = [address for found in listed if found.peer_id is None for address in found.addresses]
+        nodes.update(*map(self._places.nodes_at, addresses))
+        nodes -= {split_address(address)[0] for address in self._transport.addresses}
+        # A name that leads only to this node may be that of a service, whose other hosts have not started yet.
+        return max(len(nodes), 2 if any(map(is_name, addresses)) else 1)

@@ -105,6 +105,16 @@ class Places:
             if address in self._places:
                 self._places[address].owner = peer_id
 
+    def nodes_at(self, address: str) -> set[str]:
+        """Return the peer ids of the nodes behind a given address or name, and the addresses at which none answered."""
+        behind = {place: self._places[place].owner for place in self._named.get(address, ())}
+        owners = {owner for owner in behind.values() if owner}
+        # A name often has an IPv4 and an IPv6 address for each host, so only one family is counted.
+        families = [_family(place) for place, owner in behind.items() if owner] or sorted(map(_family, behind))
+        return owners | {place for place, owner in behind.items() if not owner and _family(place) == families[0]} or {
+            address
+        }
+
     @property
     def has_names(self) -> bool:
         return any(is_name(address) for address in self._named)

@@ -51,6 +51,13 @@ def too_few(situation: Situation, answering: Collection[str], expect: int) -> st
         ]
     if len(answering) + len(absent) < expect:
         sentences.append(_not_found(situation, has_found_any=len(answering) + len(absent) > 1))
+    if situation.options.expect is None:
+        sentences.append("To begin a cluster with fewer nodes, start one of them with expect=1")
+    elif expect > situation.options.expect:
+        sentences.append(
+            f"expect={situation.options.expect} is not enough, because a new cluster needs a majority of the "
+            f"{situation.listed} nodes in peers=. To begin with fewer nodes, shorten that list"
+        )
     if situation.uses_dns:
         sentences.append(f"Note that {DNS_ADVICE}")
     return ". ".join(sentences)

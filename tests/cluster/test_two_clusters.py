@@ -129,3 +129,28 @@ def test_a_killed_heal_is_finished_by_running_it_again(processes: Processes) -> 
     told = tauraft(processes, "heal", "--import-missing-keys", directory="d1")
     assert told["imported"] == 301
     assert len(list(processes.directory.glob("d1/*.old-*"))) == 1
+
+
+def test_hosts_that_ran_alone_say_why_they_wait_and_serve_once_they_are_healed(processes: Processes) -> None:
+    """Covers: SAFETY 109, 110."""
+    directories = [str(processes.directory / f"d{number}") for number in range(2)]
+    for directory in directories:
+        alone = processes.node(data_dir=directory, discovery=[])
+        alone.ask(f"cluster.kv.put('where', b'{directory}') and None")
+        alone.end()
+    nodes = [processes.begin(data_dir=directory, expect=2) for directory in directories]
+    reason = "only 1 of 2 expected members. Another cluster of this name has data too"
+    wait_until(lambda: all(reason in node.errors for node in nodes), "both log why they wait")
+
+    status = tauraft(processes, "status", directory="d0")
+    assert reason in status["warnings"][0]
+    doctor = processes.tauraft("d0", "doctor")
+    assert any(reason in one["text"] and one["is_urgent"] for one in json.loads(doctor.stdout)["findings"])
+    backup = str(processes.directory / "backup.tar")
+    assert reason in tauraft(processes, "--timeout", "2", "backup", backup, directory="d1")
+    assert tauraft(processes, "--stale", "backup", backup, directory="d1")["bytes"]
+
+    assert tauraft(processes, "heal", "--keep", status["cluster_id"], directory="d1")["kept"] == status["cluster_id"]
+    for node in nodes:
+        node.answer()
+        assert node.ask("cluster.kv.get('where').value.decode()") == directories[0]

@@ -1,6 +1,6 @@
 """Whatever the manual or an example gives a node for spanning hosts also sets ``expect``.
 
-Without it, new nodes that miss each other form separate clusters, and each of those grants the same locks.
+Without it, a new cluster begins with one voter, and nodes that use discovery must guess how many hosts there are.
 """
 
 from __future__ import annotations

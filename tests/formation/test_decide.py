@@ -172,3 +172,45 @@ def test_a_node_with_a_backup_url_does_not_vote_beside_a_node_without_one() -> N
     step = decide(with_url)
     assert not may_vote(with_url, 2, ())
     assert isinstance(step, Wait) and "backup_url is set on this node, but not on a" in step.reason
+
+
+def told(situation: Situation, *, listed: int = 1, searches_network: bool = False) -> Situation:
+    options = replace(situation.options, may_be_alone=False, searches_network=searches_network)
+    return replace(situation, options=options, listed=listed, age_s=99.0)
+
+
+@pytest.mark.parametrize(
+    ("situation", "advice"),
+    [
+        (told(at(), listed=2), "1 of 2 expected nodes"),
+        (told(at(peer("z", 99)), listed=4), "start one of them with expect=1"),
+        (told(at(peer("z", 99)), searches_network=True), "2 of 3 expected nodes"),
+        (told(at(peer("z", 99), expect=2), listed=5), "a majority of the 5 nodes in peers="),
+        (at(expect=1, found_by=MDNS), "waiting for discovery"),
+    ],
+)
+def test_a_node_that_was_told_of_other_hosts_waits_for_them(situation: Situation, advice: str) -> None:
+    step = decide(situation)
+    assert isinstance(step, Wait) and advice in step.reason
+
+
+def expecting(number: int) -> PeerView:
+    return PeerView("z", PeerReport("z", 1, (), 99.0, State.UNDECIDED, defers_to="m", expect=number), 0.0, 2)
+
+
+@pytest.mark.parametrize(
+    ("situation", "expected"),
+    [
+        (told(at()), StartAlone),
+        (told(at(peer("z", 99)), listed=3), WriteGenesis),
+        (told(at(expecting(2)), searches_network=True), WriteGenesis),
+        (told(at(expecting(1)), listed=5), WriteGenesis),
+        (told(at(member("z")), listed=5), JoinCluster),
+        (replace(at(age_s=99), listed=5), StartAlone),
+        (at(expect=1, found_by=MDNS, age_s=2.1), Propose),
+    ],
+)
+def test_a_node_goes_on_with_a_majority_or_with_the_number_that_a_user_chose(
+    situation: Situation, expected: type[Step]
+) -> None:
+    assert isinstance(decide(situation), expected)

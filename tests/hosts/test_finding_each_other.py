@@ -53,7 +53,7 @@ def test_hosts_whose_network_comes_up_late_find_each_other(hosts: Hosts) -> None
 
 
 def test_a_host_that_starts_late_finds_the_cluster_on_its_network(hosts: Hosts) -> None:
-    early = [begin(host, "lan") for host in hosts.hosts[:2]]
+    early = [begin(host, "lan", expect=2) for host in hosts.hosts[:2]]
     for worker in early:
         worker.answer()
     time.sleep(3)
@@ -68,7 +68,7 @@ def test_a_host_with_only_the_new_key_discovers_members_that_rotated_to_it(hosts
         file.write_text("\n".join(keys))
         return str(file)
 
-    early = [begin(host, "lan", key_file=write(host, KEY)) for host in hosts.hosts[:2]]
+    early = [begin(host, "lan", key_file=write(host, KEY), expect=2) for host in hosts.hosts[:2]]
     for worker in early:
         worker.answer()
 

@@ -8,7 +8,7 @@ starts with one cluster that is already formed.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -20,7 +20,7 @@ from tauraft import hookimpl
 from tauraft.client.links.connector import Connector
 from tauraft.client.session import Session, State
 from tauraft.config import cluster_options
-from tauraft.discovery.discovery import Found
+from tauraft.discovery.discovery import Discoverer, Found
 from tauraft.errors import Shutdown, TauraftError
 from tauraft.fsm import Command, Query
 from tauraft.fsm.codecs.payloads import decode_answer, encode_message
@@ -96,6 +96,8 @@ class SimulatedHost:
         self.acknowledged: set[str] = set()
         self.namespace: Namespace | None = None
         self.session: Session | None = None
+        self.options: dict[str, Any] = {"discovery": ["test.known"], "bootstrap_timeout": 2.0}
+        self.discoverers: list[Discoverer] | None = None  # replaces those that the options name
         self._plugin = OnNetwork(hosts, name)
         self._scope = trio.CancelScope()
         self._has_ended = trio.Event()
@@ -118,10 +120,11 @@ class SimulatedHost:
 
     async def _live(self) -> None:
         random = Random(self.hosts.random.getrandbits(64))
-        given = {"storage": "memory", "discovery": ["test.known"], "bootstrap_timeout": 2.0, "preset": "local"}
-        options = cluster_options(NAMESPACE, given)
+        options = cluster_options(NAMESPACE, {"storage": "memory", "preset": "local", **self.options})
         node: Any = NodeHost(options.node(), self.hosts.registry(self._plugin), self.clock, random, _Engine())  # type: ignore[arg-type]
         node._memory_files = self.disk
+        if self.discoverers is not None:
+            node.open_discoverers = lambda namespace: nullcontext(self.discoverers)
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:

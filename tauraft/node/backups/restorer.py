@@ -76,6 +76,7 @@ class Restorer:
         self._judged_at_s = self._asked_at_s = -math.inf
         self._wanted = trio.Event()
         self.has_polled = trio.Event()
+        self.has_restored = False  # whether ``restore`` has found a backup
         self._silence = Silence()
         self._has_ended = False
         self._has_rival = False  # whether the last listing came with a fresh sign of life of another cluster
@@ -162,7 +163,7 @@ class Restorer:
             await trio.sleep(POLL_S)
         if self._loaded is None:
             return True
-        backup, self._loaded = self._loaded.backup, None
+        backup, self._loaded, self.has_restored = self._loaded.backup, None, True
         async with trio.open_nursery() as tasks:
 
             async def keep_signing() -> None:
