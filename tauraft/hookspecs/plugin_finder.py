@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 from tauraft import hookspecs
 from tauraft.errors import InvalidOption, PluginMissing, TauraftError
 from tauraft.records import dataclass
+from tauraft.util.variables import without_comment
 
 if TYPE_CHECKING:
     import pluggy
@@ -262,7 +263,7 @@ def _implementation(source: _Source, plugin: object, hook: str) -> Callable[...,
 
 
 def _is_autoload_on() -> bool:
-    return os.environ.get("TAURAFT_PLUGIN_AUTOLOAD", "1") != "0"
+    return without_comment(os.environ.get("TAURAFT_PLUGIN_AUTOLOAD", "1")) != "0"
 
 
 def _bundled() -> Iterator[_Source]:

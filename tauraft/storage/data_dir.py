@@ -50,6 +50,7 @@ from tauraft.util import forks
 from tauraft.util.host_faults import is_transient
 from tauraft.util.system import fcntl
 from tauraft.util.user_input import clean
+from tauraft.util.variables import refuse_comment
 
 FORMAT = 1
 
@@ -92,6 +93,8 @@ def state_directory(environment: Mapping[str, str] = os.environ) -> str:
     Raise ``DataDirectoryError`` if the user has no home directory and the environment names no alternative.
     """
     chosen = clean(environment.get("TAURAFT_STATE_DIR", ""))
+    variable = "TAURAFT_STATE_DIR" if chosen else "XDG_STATE_HOME" if environment.get("XDG_STATE_HOME") else "HOME"
+    refuse_comment(environment.get(variable, ""), "data_dir", is_place=True, environment=environment)
     if chosen:
         return os.path.abspath(chosen)
     try:
