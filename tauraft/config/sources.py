@@ -109,6 +109,19 @@ def find_outside(option: str) -> tuple[str, Any] | None:
     return f"tauraft.toml: {option}", Text(value) if isinstance(value, str) else value
 
 
+def refuse_join_token_in_file() -> None:
+    """Raise ``InvalidOption`` if ``tauraft.toml`` has a join token. Call this before a node uses its token.
+
+    ``collect`` does not refuse the token, because a member that has already joined must always be able to restart.
+    """
+    if _of_file().get("join_token"):
+        raise InvalidOption(
+            "tauraft.toml: join_token is a secret and must not be stored in this file; remove it, and set the "
+            "environment variable TAURAFT_JOIN_TOKEN or pass join_token= instead",
+            option="join_token",
+        )
+
+
 def check_unread_file(unset: set[str]) -> None:
     """Warn if the program was probably meant to read a ``tauraft.toml`` that sets one of the options ``unset``.
 

@@ -77,6 +77,20 @@ def test_a_join_token_admits_only_the_nodes_that_it_was_issued_for(nodes: Nodes)
     assert len(first.members()) == 2
 
 
+def test_a_join_token_in_the_settings_file_is_refused_unless_the_node_has_already_joined(
+    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (first,) = nodes.start("a", encryption_key=MEMBERS.encode())
+    secret = token(first, uses=2)
+    nodes.make("b", join_token=secret, peers=first.addresses).start(timeout=30).close(10)
+    monkeypatch.chdir(tmp_path)
+    Path("tauraft.toml").write_text(f'join_token = "{secret}"')
+    assert len(nodes.make("b", peers=first.addresses).start(timeout=30).members()) == 2
+    with pytest.raises(tauraft.InvalidOption, match=r"join_token is a secret.*TAURAFT_JOIN_TOKEN") as refusal:
+        nodes.make("c", peers=first.addresses).start(timeout=20)
+    assert secret not in str(refusal.value)
+
+
 def test_a_learner_join_token_admits_a_node_that_never_votes(nodes: Nodes, tmp_path: Path) -> None:
     (first,) = nodes.start("a", encryption_key=MEMBERS.encode())
     (tmp_path / "members.key").write_bytes(MEMBERS.encode())
