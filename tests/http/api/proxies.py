@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator
@@ -14,6 +13,7 @@ from tests.docs.pages import DOCS, snippets
 from tests.http.nodes import free_address, get
 from tests.polling import wait_until
 
+PAGE = DOCS / "http/proxies.md"
 LANGUAGES = {"nginx": "nginx", "haproxy": "haproxy", "traefik": "yaml"}  # of each proxy's code block
 
 
@@ -36,16 +36,18 @@ def running_proxies(
         yield addresses
 
 
-def traefik_options() -> list[str]:
-    """Return the static options that the page gives for Traefik's entry point."""
-    return re.findall(r"`(--entrypoints\.web\.http\.\S+)`", (DOCS / "http/proxies.md").read_text(encoding="utf-8"))
+def traefik_entry_points(address: str) -> str:
+    """Return the page's static configuration of Traefik, listening at ``address``."""
+    static, _ = snippets(PAGE, "yaml")
+    assert '":8000"' in static.text, "the proxy must only listen on loopback"
+    return static.text.replace('":8000"', f'"{address}"')
 
 
 def _configure(name: str, directory: Path, address: str, members: list[str]) -> list[str]:
     """Write the page's configuration with other addresses, and return the command that runs the proxy in one process."""
     program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
     assert program is not None, f"{name} is not installed; .ci/counterparts shows how to install it"
-    [snippet] = snippets(DOCS / "http/proxies.md", LANGUAGES[name])
+    *_, snippet = snippets(PAGE, LANGUAGES[name])
     text = snippet.text.replace("listen 8000", f"listen {address}").replace("bind :8000", f"bind {address}")
     for number, member in enumerate(members, 1):
         text = text.replace(f"10.0.0.{number}:8080", member)
@@ -58,16 +60,16 @@ def _configure(name: str, directory: Path, address: str, members: list[str]) -> 
         paths = " ".join(f"{kind}_temp_path {directory / kind};" for kind in kinds)
         text = f"daemon off; master_process off; pid {directory}/pid; events {{}} http {{ access_log off; {paths} {text} }}"
     file.write_text(text)
+    static = directory / "static.yaml"
+    if name == "traefik":
+        static.write_text(
+            f"{traefik_entry_points(address)}\nproviders: {{file: {{filename: {file}}}}}\n"
+            "global: {checkNewVersion: false, sendAnonymousUsage: false}\n"
+        )
     options = {
         "nginx": ["-e", str(directory / "errors"), "-c", str(file)],
         "haproxy": ["-db", "-q", "-n", "500", "-f", str(file)],
-        "traefik": [
-            f"--entrypoints.web.address={address}",
-            *traefik_options(),
-            f"--providers.file.filename={file}",
-            "--global.checknewversion=false",
-            "--global.sendanonymoususage=false",
-        ],
+        "traefik": [f"--configfile={static}"],
     }
     return [program, *options[name]]
 

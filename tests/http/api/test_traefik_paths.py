@@ -1,4 +1,4 @@
-"""Both remedies in docs/http/proxies.md keep Traefik from changing a key. The soak test needs Traefik."""
+"""With the configuration of docs/http/proxies.md, Traefik does not change keys. This needs Traefik."""
 
 from __future__ import annotations
 
@@ -9,20 +9,25 @@ import pytest
 
 from tests.http.api import proxies
 from tests.http.api.served import Served
+from tests.http.nodes import free_address, get
+
+pytestmark = [pytest.mark.slow, pytest.mark.counterpart]
 
 
-def test_the_manual_turns_off_the_cleaning_of_paths() -> None:
-    assert proxies.traefik_options() == ["--entrypoints.web.http.sanitizePath=false"]
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("remedy", ["option", "encoding"])
-def test_keys_arrive_unchanged(api: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, remedy: str) -> None:
-    if remedy == "encoding":
-        monkeypatch.setattr(proxies, "traefik_options", list)
+def test_keys_arrive_unchanged_with_plain_or_encoded_slashes(api: Served, tmp_path: Path) -> None:
     with proxies.running_proxies(tmp_path, [api.address] * 3, ["traefik"]) as addresses:
         proxy = Served(api.cluster, addresses["traefik"])
         for key in ("/etc/mode", "seen/https://example.com/a", "a/../b", "a/./b", "folder//"):
             encoded = quote(key, safe="")
-            proxy.ok("PUT", f"/kv/{encoded if remedy == 'encoding' else key}", {"value": remedy})
-            assert api.ok("GET", f"/kv/{encoded}")["value"] == remedy
+            for path in (key, encoded):
+                proxy.ok("PUT", f"/kv/{path}", {"value": path})
+                assert api.ok("GET", f"/kv/{encoded}")["value"] == path
+
+
+def test_an_entry_point_that_cleans_paths_does_not_serve_the_api(
+    api: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    web, of_page = free_address(), proxies.traefik_entry_points
+    monkeypatch.setattr(proxies, "traefik_entry_points", lambda own: f'{of_page(own)}\n  web: {{address: "{web}"}}')
+    with proxies.running_proxies(tmp_path, [api.address] * 3, ["traefik"]):
+        assert get(web, "/v1/openapi.json")[0] == 404
