@@ -353,8 +353,7 @@ export class Session {
     const { timeoutS = Infinity, ...body } = options;
     for (const waitS of polls(timeoutS)) {
       const path = `/queues/${segment(queue)}/claim`;
-      const query = { details: true };
-      const [item] = (await this.request<{ claims: Claim[] }>("POST", path, { query, body, waitS })).claims;
+      const [item] = (await this.request<{ claims: Claim[] }>("POST", path, { body, waitS })).claims;
       this.check();
       // A retry gets the claim of the first attempt, which may have ended since.
       if (item === undefined || item.expires_in === 0) continue;

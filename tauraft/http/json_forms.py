@@ -63,15 +63,13 @@ class Form:
 class Member:
     """Describes one field of a dataclass, or one parameter of a route.
 
-    If a request omits an optional field, the field gets the default that the dataclass declares. ``details.py``
-    explains ``is_detail``.
+    If a request omits an optional field, the field gets the default that the dataclass declares.
     """
 
     name: str
     schema: Schema
     is_required: bool = True
     is_int32: bool = False
-    is_detail: bool = False
 
     @property
     def is_bytes(self) -> bool:
@@ -94,11 +92,7 @@ def members_of(record: schemas.Record) -> list[Member]:
     hints: dict[str, Any] = {}
     with suppress(NameError):  # an annotation may name a type that is imported only under TYPE_CHECKING
         hints = get_type_hints(record.cls, include_extras=True)
-    details = {one.name for one in record.fields if one.declared.metadata.get("tauraft_detail")}
-    return [
-        Member(one.name, one.schema, not one.has_default, is_int32(hints.get(one.name)), one.name in details)
-        for one in record.fields
-    ]
+    return [Member(one.name, one.schema, not one.has_default, is_int32(hints.get(one.name))) for one in record.fields]
 
 
 def form_of(schema: Schema) -> Form:
@@ -194,12 +188,11 @@ def object_form(members: Sequence[Member]) -> Form:
         return fields
 
     required = [name for name, _, is_required in plain if is_required]
-    details = {one.name for one in members if one.is_detail} | {f"{one.name}_base64" for one in binary if one.is_detail}
     return Form(
         read,
         write,
         {"type": "object", "properties": accepted, "required": required, "additionalProperties": False},
-        {"type": "object", "properties": written, "required": [name for name in written if name not in details]},
+        {"type": "object", "properties": written, "required": list(written)},
     )
 
 

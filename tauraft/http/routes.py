@@ -76,10 +76,6 @@ class Call(AsyncSubmitter, Protocol):
         """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default, and capped behind a proxy."""
 
     @property
-    def details(self) -> bool:
-        """Whether the caller has passed ``?details=true`` to a route with ``has_details``."""
-
-    @property
     def last_event_id(self) -> int | None:
         """The id of the last event that the caller received before it reconnected, if any."""
 
@@ -141,7 +137,6 @@ class Route:
     needs_session: bool = False
     waits: bool = False
     streams: bool = False
-    has_details: bool = False
     proxy_wait: float = PROXY_WAIT_S
 
     @property
@@ -161,7 +156,6 @@ def route(
     needs_session: bool = False,
     waits: bool = False,
     proxy_wait: float | timedelta = PROXY_WAIT_S,
-    has_details: bool = False,
 ) -> Callable[[Callable[..., Any]], Route]:
     """Turn an async function into a route at ``/v1`` + ``path``.
 
@@ -183,8 +177,6 @@ def route(
     - ``waits``: Accept ``?wait=``, and cancel the function if the client disconnects. See ``Call.wait_for``.
     - ``proxy_wait``: The most seconds that a request waits if it came through a reverse proxy. Lower it if callers lose
       nothing by an early answer.
-    - ``has_details``: Accept ``?details=true``. Without that parameter, the response omits the fields that are declared
-      with ``field(metadata={"tauraft_detail": True})``. Use this to add a field without breaking generated clients.
 
     Raises ``TypeError`` if the declaration is not valid.
 
@@ -234,7 +226,6 @@ def route(
             needs_session,
             waits,
             streams,
-            has_details,
             proxy_wait=as_seconds(proxy_wait),
         )
         _check(made)
@@ -266,8 +257,7 @@ def _check(made: Route) -> None:
     for one in made.parameters:
         if one.name not in made.in_path and made.has_body:
             continue
-        is_reserved = one.name in RESERVED or (one.name == "details" and made.has_details)
-        if is_reserved and one.name not in made.in_path:
+        if one.name in RESERVED and one.name not in made.in_path:
             raise TypeError(f"{where}: the server reads ?{one.name}= itself; rename the parameter")
         inner = getattr(one.schema, "optional", None) or one.schema
         if inner.parts or one.is_bytes or inner is NONE:

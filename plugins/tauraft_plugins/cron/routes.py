@@ -148,12 +148,9 @@ async def _updated_earlier(call: Call, name: str, changes: Changes) -> JobInfo:
     return with_plan(found.job, found.plan)
 
 
-@route("GET", "/cron/{name}", has_details=True)
+@route("GET", "/cron/{name}")
 async def get_job(call: Call, name: str) -> JobInfo:
-    """Show a job's schedule and when it is due next.
-
-    With `details`, the response also has the job's options, and its `problem` if it is not succeeding.
-    """
+    """Show a job's schedule and options, when it is due next, and its `problem` if it is not succeeding."""
     return _existing(name, await read_job(call, name))
 
 
@@ -178,7 +175,7 @@ async def delete_job(call: Call, name: str, with_history: bool = False) -> JobDe
     return JobDeleted(await call.submit(Delete(name, with_history)))
 
 
-@route("POST", "/cron/{name}/trigger", has_details=True)
+@route("POST", "/cron/{name}/trigger")
 async def trigger_job(call: Call, name: str) -> TickRow:
     """Schedule one extra run of a job now, and return it without waiting for it."""
     return await call.submit(Trigger(name))
@@ -205,13 +202,10 @@ async def resume_job(call: Call, name: str) -> None:
     await call.submit(Pause(name, False))
 
 
-@route("GET", "/cron/{name}/runs", has_details=True)
+@route("GET", "/cron/{name}/runs")
 async def list_runs(call: Call, name: str, n: Int32 = 100) -> Runs:
-    """List a job's last `n` runs (100 by default) with their outcomes, newest first.
-
-    With `details`, the runs also have their exit codes and output.
-    """
-    return Runs(await call.query(History(name, n, with_output=call.details)))
+    """List a job's last `n` runs (100 by default) with their outcomes, exit codes and output, newest first."""
+    return Runs(await call.query(History(name, n, with_output=True)))
 
 
 def _existing(name: str, job: T | None) -> T:

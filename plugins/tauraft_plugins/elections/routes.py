@@ -67,7 +67,7 @@ async def end_election_delay(call: Call, name: str) -> DelayEnded:
     return DelayEnded(await call.submit(EndDelay(name)))
 
 
-@route("GET", "/elections/{name}", has_details=True)
+@route("GET", "/elections/{name}")
 async def get_election(call: Call, name: str) -> ElectionInfo:
     """Show the leader, and the candidates in the order in which they will be elected.
 

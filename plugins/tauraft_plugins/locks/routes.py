@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
@@ -28,8 +28,8 @@ class Lock:
     reason: str | None
     since: datetime | None
     waiters: tuple[Owner, ...]
-    delayed_until: datetime | None = field(default=None, metadata={"tauraft_detail": True})
-    lost_by: Owner | None = field(default=None, metadata={"tauraft_detail": True})
+    delayed_until: datetime | None = None
+    lost_by: Owner | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +75,11 @@ async def release_lock(call: Call, name: str, token: int) -> None:
     await call.submit(Release(check_name(name), token))
 
 
-@route("GET", "/locks/{name}", has_details=True)
+@route("GET", "/locks/{name}")
 async def get_lock(call: Call, name: str) -> Lock:
     """Show who holds a lock, and who waits for it.
 
-    During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so. The details
+    During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so. The fields
     `delayed_until` and `lost_by` then say when the delay ends, and who lost the lock.
     """
     return _shown(await call.query(Info(check_name(name), with_delays=True)))

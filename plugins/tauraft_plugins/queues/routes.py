@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from tauraft.errors import Refused, StaleClaim, TauraftError, WaitTimeout
@@ -41,7 +41,7 @@ class Claim:
     headers: Mapping[str, str]
     group: str | None
     attempts: Int32
-    expires_in: float | None = field(default=None, metadata={"tauraft_detail": True})
+    expires_in: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ async def put_item(
     return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
 
 
-@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True, proxy_wait=15.0, has_details=True)
+@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True, proxy_wait=15.0)
 async def claim_items(
     call: Call, queue: str, n: Int32 = 1, visibility: float = 30.0, groups: tuple[str, ...] | None = None
 ) -> Claims:
@@ -93,8 +93,8 @@ async def claim_items(
     Acknowledge each item within `visibility` seconds (30 by default). If that time passes or the session ends first,
     the item is delivered again.
 
-    With `details`, each claim has `expires_in`: the seconds that were left of it when this response was prepared, also
-    for a retry. The value is 0 if the claim has ended, and null if the cluster could not be asked.
+    Each claim has `expires_in`: the seconds that were left of it when this response was prepared, also for a retry.
+    The value is 0 if the claim has ended, and null if the cluster could not be asked.
     """
     try:
         taken = await call.wait_for(TakeItems(queue, visibility, n, groups, wait=True))
@@ -108,7 +108,7 @@ async def claim_items(
 
 async def _time_left(call: Call, queue: str, tokens: tuple[int, ...]) -> Sequence[float | None]:
     """Ask the cluster, because a retry gets a stored answer whose claims may be minutes old (SAFETY 76)."""
-    if call.details and tokens:
+    if tokens:
         # The items are claimed by now, so an error must not keep their tokens from the caller.
         with suppress(TauraftError):
             return await call.query(TimeLeft(queue, tokens), timeout=TIME_LEFT_TIMEOUT_S)

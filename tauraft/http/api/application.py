@@ -157,7 +157,6 @@ class Api:
             token,
             bearer.name,
             wait=wait_s,
-            details=options.get("details", False),
             **endpoint.parse_headers(headers),
         )
         caller = bearer.name, bearer.rank
@@ -233,10 +232,10 @@ class Api:
             try:
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(write_heartbeats)
-                    await write(_event_text(endpoint, first, call.details))
+                    await write(_event_text(endpoint, first))
                     with anyio.move_on_after(call.wait or None):
                         async for event in events:
-                            await write(_event_text(endpoint, event, call.details))
+                            await write(_event_text(endpoint, event))
                     tasks.cancel_scope.cancel()
             except ExceptionGroup as group:
                 error = self._reported(group.exceptions[0], scope)
@@ -296,11 +295,11 @@ async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -
 async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) -> Response:
     work = endpoint.route.function(call, **arguments)
     result = await (while_authorized(call.delegate, work) if call.wait else work)
-    return _json_response(endpoint.answer_text(result, call.details))
+    return _json_response(endpoint.answer_text(result))
 
 
-def _event_text(endpoint: Endpoint, event: Event[Any], details: bool) -> str:
-    data = "" if event.data is None else f"data: {endpoint.answer_text(event.data, details)}\n"
+def _event_text(endpoint: Endpoint, event: Event[Any]) -> str:
+    data = "" if event.data is None else f"data: {endpoint.answer_text(event.data)}\n"
     name = "event: position\n" if event.is_position else ""
     return f"{name}id: {event.id:d}\n{data}\n"
 

@@ -28,7 +28,6 @@ class HttpCall:
     request_id: str | None
     wait: float
     last_event_id: int | None
-    details: bool = False
     _commands: int = 0
 
     @property

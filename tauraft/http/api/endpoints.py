@@ -13,7 +13,6 @@ from urllib.parse import parse_qsl, unquote
 from tauraft.errors import InvalidArgument
 from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.fsm.schema import NONE, Record
-from tauraft.http.api.details import without_details
 from tauraft.http.json_forms import Form, Json, Member, form_of, invalid, object_form
 from tauraft.http.routes import Route
 from tauraft.limits import MAX_DEPTH
@@ -25,7 +24,6 @@ REQUEST_ID: Final = re.compile(r"[!-~]{1,100}")
 EVENT_ID: Final = re.compile(r"[0-9]{1,18}")
 
 NAMESPACE: Final = Member("namespace", schema_of(str), is_required=False)
-DETAILS: Final = Member("details", schema_of(bool), is_required=False)
 WAIT: Final = Member("wait", schema_of(float), is_required=False)
 
 
@@ -36,7 +34,7 @@ class Endpoint:
         self.route = route
         self.in_path = [one for one in route.parameters if one.name in route.in_path]
         others = [one for one in route.parameters if one not in self.in_path]
-        self.options = [NAMESPACE, *[DETAILS] * route.has_details, *[WAIT] * (route.waits or route.streams)]
+        self.options = [NAMESPACE, *[WAIT] * (route.waits or route.streams)]
         self.in_query = [] if route.has_body else others
         self.body = object_form(others if route.has_body else ())
         self.answer = _answer_form(route)
@@ -60,6 +58,8 @@ class Endpoint:
             if name not in self._query_forms:
                 if name in self._body_names:
                     raise invalid(name, "belongs in the JSON body, not in the URL")
+                if name == "details":
+                    continue  # clients of 0.11.0 ask with it for fields that every response has
                 known = ", ".join(self._query_forms)
                 raise invalid(name[:60] or "=", f"is not a query parameter of this route, which has: {known}")
             if name in found:
@@ -103,10 +103,9 @@ class Endpoint:
         found: dict[str, Any] = self.body.read(parsed, "")
         return found
 
-    def answer_text(self, answer: Any, details: bool) -> str:
-        """Return the JSON of a response or an event. ``details`` says whether the caller has asked for them."""
-        found = self.answer.write(answer)
-        return encode(without_details(found, self.answer.written) if self.route.has_details and not details else found)
+    def answer_text(self, answer: Any) -> str:
+        """Return the JSON of a response or an event."""
+        return encode(self.answer.write(answer))
 
 
 def _answer_form(route: Route) -> Form:

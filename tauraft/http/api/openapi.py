@@ -12,7 +12,6 @@ from tauraft.http.routes import PLACEHOLDER
 
 _OPTIONS: Final = {
     "namespace": "The cluster to address, if this server has several. The default is its first.",
-    "details": "Include the optional fields of the response, which clients of earlier releases do not know.",
     "wait": "How many seconds to wait. The default is 0.",
 }
 _SESSION: Final = {

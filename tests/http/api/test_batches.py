@@ -11,9 +11,9 @@ from tauraft.facade.delegate import Delegate
 from tests.http.api.served import Served
 
 
-def claimed(api: Served, queue: str, count: int = 1, query: str = "") -> Any:
+def claimed(api: Served, queue: str, count: int = 1) -> Any:
     api.ok("POST", f"/queues/{queue}/batch", {"items": [{"id": str(one), "body": "x"} for one in range(count)]})
-    return api.ok("POST", f"/queues/{queue}/claim{query}", {"n": count}, **api.session())["claims"]
+    return api.ok("POST", f"/queues/{queue}/claim", {"n": count}, **api.session())["claims"]
 
 
 def test_a_batch_puts_each_item_with_its_own_options(api: Served) -> None:
@@ -48,9 +48,8 @@ def test_a_stale_claim_does_not_keep_the_rest_of_a_batch_from_being_acknowledged
     assert [api.cluster.queue("acked").get(id_).state for id_ in "012"] == ["acked", "ready", "acked"]
 
 
-def test_a_claim_says_when_it_expires_only_if_asked(api: Served) -> None:
-    assert "expires_in" not in claimed(api, "plain")[0]
-    assert 10 < claimed(api, "timed", query="?details=true")[0]["expires_in"] < 30
+def test_a_claim_says_when_it_expires(api: Served) -> None:
+    assert 10 < claimed(api, "timed")[0]["expires_in"] < 30
 
 
 def test_a_retried_claim_has_the_time_that_is_left_now(api: Served) -> None:
@@ -58,7 +57,7 @@ def test_a_retried_claim_has_the_time_that_is_left_now(api: Served) -> None:
     options: dict[str, Any] = {"idempotency_key": "retried", **api.session()}
 
     def claim() -> Any:
-        return api.ok("POST", "/queues/retried/claim?details=true", {"visibility": 600}, **options)["claims"][0]
+        return api.ok("POST", "/queues/retried/claim", {"visibility": 600}, **options)["claims"][0]
 
     token = claim()["token"]
     api.ok("POST", f"/claims/{token}/extend", {"seconds": 100})
@@ -74,7 +73,7 @@ def test_a_claim_reaches_its_caller_even_if_its_time_cannot_be_read(
         raise Unavailable("no leader", outcome="not-applied")
 
     monkeypatch.setattr(Delegate, "query", fail)
-    assert claimed(api, "unread", query="?details=true")[0]["expires_in"] is None
+    assert claimed(api, "unread")[0]["expires_in"] is None
 
 
 def test_a_failed_item_is_returned_with_backoff(api: Served) -> None:

@@ -10,9 +10,8 @@ def test_a_delayed_lock_is_shown_and_freed_by_a_break(api: Served) -> None:
     token = api.ok("POST", "/locks/delayed/acquire", {"lock_delay": 600}, **gone)["token"]
     api.ok("DELETE", "/session", **gone)
     shown = api.ok("GET", "/locks/delayed")
-    assert (shown["holder"], "lock_delay" in shown["reason"], "delayed_until" in shown) == (None, True, False)
-    detailed = api.ok("GET", "/locks/delayed?details=true")
-    assert (bool(detailed["delayed_until"]), detailed["lost_by"]["label"]) == (True, "tester")
+    assert (shown["holder"], "lock_delay" in shown["reason"]) == (None, True)
+    assert (bool(shown["delayed_until"]), shown["lost_by"]["label"]) == (True, "tester")
     assert api.ok("POST", "/locks/delayed/break", {"reason": "it is gone"}, token=OPERATOR) == {"token": token}
     api.ok("POST", "/locks/delayed/acquire", **api.session())
 
@@ -22,8 +21,7 @@ def test_a_delayed_election_is_shown_and_an_operator_can_end_the_delay(api: Serv
     election.campaign()
     election.resign()
     assert election.info().delayed_until is not None
-    assert "delayed_until" not in api.ok("GET", "/elections/delayed")
-    assert api.ok("GET", "/elections/delayed?details=true")["delayed_until"]
+    assert api.ok("GET", "/elections/delayed")["delayed_until"]
     assert api.send("POST", "/elections/delayed/end-delay").failure == (403, "not-authorized")
     assert api.ok("POST", "/elections/delayed/end-delay", token=OPERATOR) == {"was_delayed": True}
     api.ok("POST", "/elections/delayed/campaign", **api.session())
