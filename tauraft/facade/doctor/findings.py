@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from tauraft.facade.doctor.quorum import END_SHORTAGE, FREE_SPACE, check_port, check_quorum
 from tauraft.facade.doctor.quota import quota_findings
-from tauraft.limits import IGNORES_ERROR_TEXTS, KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED, SAFE_NETWORK_CLIENTS
+from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED, SAFE_NETWORK_CLIENTS
 from tauraft.types import Examination, Finding, MemberHealth
 from tauraft.util.host_faults import LACKS_RESOURCES
 
@@ -265,15 +265,6 @@ def _of_plugin_code(told: Sequence[Facts]) -> Iterator[Finding]:
 
 def _of_interpreters(told: Sequence[Facts]) -> Iterator[Finding]:
     """Report differences between the members' interpreters that can make healthy members diverge (SAFETY 53)."""
-    level = max((one.get("level", 0) for one in told), default=0)
-    pythons = sorted({".".join(one["python"].split(".")[:2]) for one in told if "python" in one})
-    if 0 < level < IGNORES_ERROR_TEXTS and len(pythons) > 1:
-        yield Finding(
-            False,
-            f"the members run Python {' and '.join(pythons)} at cluster level {level}, where an error that quotes "
-            "a rare character can make a healthy member halt",
-            f"upgrade tauraft on all members, or run one Python version on all of them, restarting {ONE_AT_A_TIME}",
-        )
     limits = {one["name"]: one["recursion_limit"] for one in told if "recursion_limit" in one}
     if len(set(limits.values())) > 1:
         which = ", ".join(f"{limit} on {name}" for name, limit in sorted(limits.items()))
@@ -291,8 +282,6 @@ def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[F
     because another finding already covers that topic (see ``administration.report.topics``).
     """
     said: dict[str, tuple[str, list[str]]] = {}
-    # Members with tauraft 0.3.0 or earlier send warnings without topics. Take the topic from a newer member that sent
-    # the same text.
     topics = {text: topic for one in told for text, topic in one.get("topics", {}).items()}
     for one in told:
         for text in dict.fromkeys(one.get("warnings", ())):

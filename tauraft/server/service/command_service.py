@@ -592,8 +592,7 @@ class CommandService:
             message.session, message.acked_below, message.kept
         ):
             # This acknowledgement covers no grant, so it needs no log entry. The client's next command repeats it.
-            # The client acknowledges every answer, because it cannot tell which are grants. Replicas that run tauraft
-            # 0.3.0 or earlier log all acknowledgements.
+            # The client acknowledges every answer, because it cannot tell which are grants.
             index = self._replica.applied_index
             end.deliver(Answer(message.session, message.sequence, index, AnswerKind.VALUE, ACKNOWLEDGEMENT_ANSWER))
             return

@@ -215,14 +215,6 @@ def test_one_problem_makes_one_finding(told: list[dict[str, Any]], said: str) ->
     assert finding.text.startswith(said)
 
 
-@pytest.mark.parametrize(
-    ("level", "python", "is_found"), [(3, "3.15.0", True), (3, "3.11.9", False), (4, "3.15.0", False)]
-)
-def test_different_python_versions_are_reported_below_level_4(level: int, python: str, is_found: bool) -> None:
-    found = examination([member("a", level=level), member("b"), member("c", python=python)]).findings
-    assert ["Python 3.11 and 3.15 at cluster level 3" in one.text for one in found] == [True] * is_found
-
-
 def test_different_recursion_limits_are_reported() -> None:
     told = [member("a", recursion_limit=1_000), member("b", recursion_limit=3_000), member("c")]
     (finding,) = examination(told).findings
