@@ -14,6 +14,7 @@ import trio
 
 from tauraft.config import ClusterOptions
 from tauraft.errors import Refused, TauraftError
+from tauraft.node.formation_records import LogEnd
 from tauraft.server.replica import Replica
 from tauraft.storage.log_store import StorageError
 from tauraft.util.logs import get_logger
@@ -46,12 +47,12 @@ class LiveRecovery:
         """Return the fields of a ``backups.comparison.Comparison``, or no fields without a ``backup_url``."""
         if self._options.backup_url is None:
             return {}
-        from tauraft.node.backups.comparison import compare_with_backups
+        from tauraft.node.backups.comparison import compare_with_backups, summarize
         from tauraft.node.backups.storage import FsspecStorage
 
         storage = FsspecStorage(self._options.backup_url, self._options.namespace)
-        log_end = replica.raft.log.last_term, replica.raft.last_index
-        found = await compare_with_backups(storage, replica.machine, replica.cluster_id.hex(), log_end)
+        end = LogEnd(replica.cluster_id.hex(), replica.raft.log.last_term, replica.raft.last_index)
+        found = await compare_with_backups(storage, summarize(replica.machine, end))
         return {"newer_backup": found.newer_backup, "warnings": found.warnings}
 
     def request(self, successor: bytes, arguments: Mapping[str, Any], description: Mapping[str, Any]) -> None:

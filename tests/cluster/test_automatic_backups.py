@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 
 import tauraft
 from tauraft.cli.main import root
-from tauraft.errors import DataDirectoryError, NoLeader, Refused
+from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.formation import NotLeader
 from tauraft.node import participant
 from tauraft.node.backups import restorer, resuming, writer
@@ -251,43 +251,47 @@ def test_a_superseded_member_with_a_lasting_disk_starts_only_after_a_recovery(no
         cluster.kv.put("key", b"new")
     with pytest.raises(DataDirectoryError, match=r"has replaced it.*\n.*only a drill.*claim-backups.*\n.*set-aside"):
         nodes.make("old", backup_url=url).start(timeout=25)
-    result = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old"), "recover", "--yes"])
+    result = run_on(nodes, "old", "recover", "--yes", "--ignore-backups")
     assert result.exit_code == 0, result.output
     nodes.make("old", backup_url=url).start(timeout=25).close()
     assert value(nodes.make("third", backup_url=url).start(timeout=25)) == b"old"
-
-
-def test_recover_ends_by_saying_what_it_replaces_and_how_to_run_a_drill(nodes: Nodes, url: Path) -> None:
-    leave_a_backup(nodes, url)
-    command = ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old"), "recover"]
-    for flag in ("--dry-run", "--yes"):
-        *_, danger, advice = CliRunner().invoke(root, [*command, flag]).stdout.splitlines()
-        assert "REPLACES that cluster" in danger and "For a drill" in advice
 
 
 def run_on(nodes: Nodes, name: str, *words: str, **variables: str) -> Result:
     return CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / name), *words], env=variables)
 
 
-def test_recover_does_not_warn_of_a_backup_folder_that_the_cluster_never_had(nodes: Nodes) -> None:
-    nodes.start("old", expect=1)[0].close()
-    for flag in ("--dry-run", "--yes"):
-        result = run_on(nodes, "old", "recover", flag)
-        assert result.exit_code == 0 and "REPLACES" not in result.stdout
-
-
-def test_recover_refuses_a_copy_while_its_original_signs_the_folder(
-    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("recoveries", [1, 2])
+def test_a_recovered_copy_does_not_start_while_or_after_its_original_signs_the_folder(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch, recoveries: int
 ) -> None:
     monkeypatch.setattr(writer, "SIGN_EVERY_S", 0.3)
+    monkeypatch.setattr(resuming, "SEARCH_S", 0.01)
     leave_a_backup(nodes, url)
     shutil.copytree(nodes.directory / "old", nodes.directory / "copy")
-    with nodes.make("old", backup_url=url):
-        assert run_on(nodes, "copy", "recover", "--dry-run", TAURAFT_BACKUP_URL=str(url)).exit_code == 0
-        refusal = run_on(nodes, "copy", "recover", "--yes", "--ignore-backups", TAURAFT_BACKUP_URL=str(url)).exception
-        assert isinstance(refusal, Refused) and "the old cluster still writes" in str(refusal)
-        assert not list((nodes.directory / "copy").glob("*.old-*"))
-    assert run_on(nodes, "copy", "recover", "--yes", TAURAFT_BACKUP_URL=str(url)).exit_code == 0
+    for _ in range(recoveries):
+        assert run_on(nodes, "copy", "recover", "--yes", "--ignore-backups").exit_code == 0
+    with nodes.make("old", backup_url=url), pytest.raises(DataDirectoryError, match="the old cluster still writes"):
+        nodes.make("copy", backup_url=url).start(timeout=25)
+    with pytest.raises(DataDirectoryError, match="has seen the old cluster running"):
+        nodes.make("copy", backup_url=url).start(timeout=25)
+    assert run_on(nodes, "copy", "claim-backups", str(url), "--yes").exit_code == 0
+    assert value(nodes.make("copy", backup_url=url).start(timeout=25)) == b"old"
+
+
+def test_a_recovered_member_that_lacks_writes_of_a_backup_starts_only_on_request(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resuming, "SEARCH_S", 0.01)
+    leave_a_backup(nodes, url)
+    shutil.copytree(nodes.directory / "old", nodes.directory / "copy")
+    leave_a_backup(nodes, url, b"later")
+    for _ in range(2):
+        assert run_on(nodes, "copy", "recover", "--yes").exit_code == 0
+        with pytest.raises(DataDirectoryError, match="has writes that its log lacked"):
+            nodes.make("copy", backup_url=url).start(timeout=25)
+    assert run_on(nodes, "copy", "recover", "--yes", "--ignore-backups").exit_code == 0
+    assert value(nodes.make("copy", backup_url=url).start(timeout=25)) == b"old"
 
 
 def test_recover_needs_no_key_file(nodes: Nodes, url: Path) -> None:

@@ -86,7 +86,7 @@ def test_a_split_brain_is_reported_once_and_heal_keeps_the_chosen_cluster(proces
     assert told == {"kept": keep, "dissolved": [gone], "imported": 1}
     assert one.errors.count("SplitBrain") == 1
     assert one.ask("{e.key: e.value.decode() for e in cluster.kv.items()}") == {"one": "1", "other": "1", "both": "one"}
-    assert one.ask("cluster.lock('nightly').acquire(timeout=5).token") > token
+    assert one.ask("cluster.lock('nightly').acquire(timeout=25).token") > token  # after the hold-off
     assert one.ask("cluster.ids('orders').next()") > issued
     wait_until(lambda: other.ask("kept['hold'].lost.is_set()"), "its holder is told")
     assert other.ask("cluster.kv.get('both').value.decode()") == "one", "its program goes on, in the kept cluster"

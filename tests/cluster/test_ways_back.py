@@ -9,6 +9,7 @@ import pytest
 
 from tests.cluster.command_line import NAMESPACE, tauraft
 from tests.cluster.harness import Processes, Worker, WorkerError
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -51,6 +52,22 @@ def test_a_backup_made_under_load_is_restored_as_a_new_cluster(processes: Proces
     assert restored.ask("cluster.status().cluster_id") == told["cluster_id"]
     joined = processes.node(data_dir=str(processes.directory / "other"), peers=restored.ask("list(cluster.addresses)"))
     assert joined.ask("cluster.kv.get('kept').value.decode()") == "1"
+
+
+def test_a_restored_copy_waits_for_its_running_original_until_heal_keeps_one(processes: Processes) -> None:
+    original = processes.node(data_dir=str(processes.directory / "d0"), expect=1)
+    fill(original)
+    backup, peers = str(processes.directory / "app.tar"), original.ask("list(cluster.addresses)")
+    tauraft(processes, "backup", backup, directory="d0")
+    tauraft(processes, "restore", backup, "--hold-off", "0", directory="copy")
+    copy = processes.begin(data_dir=str(processes.directory / "copy"), peers=peers)
+    wait_until(lambda: "was restored or recovered, but" in copy.errors, "the copy logs why it waits")
+    doctor = processes.tauraft("copy", "doctor")
+    assert doctor.returncode == 1 and "was restored or recovered, but" in doctor.stdout
+    tauraft(processes, "heal", "--keep", original.ask("cluster.status().cluster_id"), directory="copy")
+    wait_until(lambda: original.ask("len(cluster.members())") == 2, "the copy has joined")
+    # The copy has had no session, so there is no hold-off.
+    assert original.ask("cluster.lock('other').acquire(timeout=2).token") > 0
 
 
 TALLY = ["tests.simulator.chaos.tally:Tally"]
@@ -108,6 +125,7 @@ def test_restore_keeps_the_rows_of_a_plugin_that_it_lacks_but_recover_needs_the_
     again = processes.node(data_dir=str(processes.directory / "new"), plugins=TALLY)
     assert again.ask(ADD) == 3
     assert not [text for text in again.ask("cluster.status().warnings") if "suspended" in text]
+    again.kill()  # the recovered node would wait for this rival
 
     # `recover` does need the plugin, because it replays the plugin's commands from the log.
     refused = tauraft(processes, "recover", "--yes", directory="d0")

@@ -23,11 +23,12 @@ from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign, StoredBackup
 from tauraft.node.backups.claims import Claim, FolderView, bids
-from tauraft.node.backups.comparison import Comparison, compare_with_backups
+from tauraft.node.backups.comparison import Comparison, compare_with_backups, summarize
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
 from tauraft.node.backups.ownership import Standing
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.storage import StorageProblem
+from tauraft.node.formation_records import LogEnd
 from tauraft.server.administration import report
 from tauraft.server.administration.measurements import measurements
 from tauraft.server.replica import run_at_once
@@ -93,7 +94,7 @@ async def test_a_backup_is_newer_unless_the_member_has_its_last_entry_or_its_dat
         (empty, "an earlier cluster", (term + 1, index + 1), True),
         (same, own, (term, index - 1), False),
     ]:
-        found = await compare_with_backups(storage, machine, cluster_id, log_end)
+        found = await compare_with_backups(storage, summarize(machine, LogEnd(cluster_id, *log_end)))
         assert found.newer_backup.endswith(backup.name) if is_newer else found == Comparison(), (cluster_id, log_end)
 
 
@@ -105,7 +106,9 @@ async def test_an_outage_or_a_damaged_backup_causes_only_a_warning(world: World,
     await world.nodes[0].stop_gracefully()
     backup = catalog.complete_backups(storage.sizes)[0]
     storage.is_down, storage.files[backup.name] = is_down, b"x" * backup.size_bytes
-    found = await compare_with_backups(storage, Machine(load_plugins()), backup.cluster_id, (9, backup.index))
+    found = await compare_with_backups(
+        storage, summarize(Machine(load_plugins()), LogEnd(backup.cluster_id, 9, backup.index))
+    )
     assert not found.newer_backup and "may be newer" in found.warnings[0]
 
 

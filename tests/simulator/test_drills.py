@@ -12,7 +12,9 @@ from tauraft.errors import DataDirectoryError
 from tauraft.node.backups.catalog import SIGN_FILE, complete_backups
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder
-from tauraft.node.formation_records import FolderRecord, LogEnd
+from tauraft.node.backups.ownership import Standing
+from tauraft.node.backups.resuming import FolderChecks
+from tauraft.node.formation_records import FolderRecord, LogEnd, LogSummary, UncheckedRecovery
 from tauraft.server.state_machine import levels
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
@@ -76,6 +78,45 @@ async def test_a_restore_that_has_seen_a_running_cluster_needs_a_command(world: 
     assert deployment.storage.files == before
     await claim_backups(world, drill)
     assert await may_resume(drill) and not await may_resume(original)
+
+
+async def recovered_by_hand(deployment: Deployment, *, may_be_older: bool) -> Pod:
+    """Return a stopped pod that was recovered from a log without any of production's writes."""
+    log = LogSummary(LogEnd(deployment.sign.cluster_id, 1, 1), 0, "", 0)
+    pod = await made_by_hand(deployment, is_restore=False)
+    records_of(pod).save_unchecked(UncheckedRecovery(log, may_be_older))
+    return pod
+
+
+async def start_during_an_outage(deployment: Deployment, pod: Pod) -> FolderChecks:
+    deployment.storage.is_down, checks = True, checks_of(pod)
+
+    async def is_running() -> bool:
+        return False
+
+    assert await checks.may_resume(lambda reason: None, is_running, has_run=True)
+    deployment.storage.is_down = False
+    return checks
+
+
+async def test_a_recovery_that_starts_during_an_outage_stops_if_the_old_cluster_turns_out_to_run(world: World) -> None:
+    deployment, _ = await production(world)
+    checks = await start_during_an_outage(deployment, await recovered_by_hand(deployment, may_be_older=True))
+    assert await checks._folder.enter(checks._own) is Standing.RESTORE_PENDING
+    with pytest.raises(DataDirectoryError, match="the old cluster still writes"):
+        await checks.run()
+
+
+@pytest.mark.parametrize("may_be_older", [False, True])
+async def test_a_recovery_that_starts_during_an_outage_replaces_a_newer_backup_only_on_request(
+    world: World, may_be_older: bool
+) -> None:
+    deployment, original = await production(world)
+    recovered = await recovered_by_hand(deployment, may_be_older=may_be_older)
+    await original.kill()
+    checks = await start_during_an_outage(deployment, recovered)
+    await checks.run()
+    assert (await checks._folder.enter(checks._own) is Standing.CURRENT) == may_be_older
 
 
 async def test_a_drill_that_is_recovered_stays_a_drill(world: World) -> None:

@@ -73,6 +73,7 @@ class Sign:
     may_return: bool = False  # whether the voter that has stopped has a lasting disk
     backup: str = ""  # the name of the backup that has all writes of the stopped cluster; not written up to 0.6.0
     place: str = ""  # the ``place_of`` the folder in which the cluster has signed; not written up to 0.6.0
+    is_leaderless: bool = False  # whether the author knows no leader; not written up to 0.11.0
 
     def encode(self) -> bytes:
         return json.dumps({name: getattr(self, name) for name in _SIGN_FIELDS}).encode() + b"\n"
@@ -86,7 +87,7 @@ class Sign:
                 found = found["previous"]
             revision = found["revision"]
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
-            defaults |= {"term": 0, "index": 0, "may_return": False, "backup": "", "place": ""}
+            defaults |= {"term": 0, "index": 0, "may_return": False, "backup": "", "place": "", "is_leaderless": False}
             values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
         except (ValueError, TypeError, KeyError, RecursionError):
             return cls()
@@ -99,7 +100,7 @@ class Sign:
 _SIGN_FIELDS: Final = {
     "cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str,
     "peer_id": str, "generation": int, "has_data": bool, "key_names": list, "term": int, "index": int,
-    "may_return": bool, "backup": str, "place": str,
+    "may_return": bool, "backup": str, "place": str, "is_leaderless": bool,
 }  # fmt: skip
 
 

@@ -1,6 +1,6 @@
 """Tells whether the newest automatic backup has data that a member's log lacks (SAFETY 83).
 
-This module only reads the storage. `tauraft recover` and ``folder`` decide what to do about the result.
+This module only reads the storage. `tauraft recover`, ``resuming`` and ``folder`` decide what to do about the result.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.node.backups import catalog
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.storage import BackupStorage, StorageProblem
+from tauraft.node.formation_records import LogEnd, LogSummary
 from tauraft.records import dataclass
 from tauraft.server.state_machine import Machine, read_header
 from tauraft.storage.backup_file import manifest_in_head
@@ -30,20 +31,23 @@ class Comparison:
     warnings: tuple[str, ...] = ()
 
 
-async def compare_with_backups(
-    storage: BackupStorage, machine: Machine, cluster_id: str, log_end: tuple[int, int]
-) -> Comparison:
-    """Compare a member with the newest backup. ``log_end`` is the term and the index of its last entry."""
+def summarize(machine: Machine, end: LogEnd) -> LogSummary:
+    """Describe a member whose state is ``machine``, and whose log reaches to ``end``."""
+    return LogSummary(end, machine.revision, catalog.fingerprint_of(machine), machine.user_commands)
+
+
+async def compare_with_backups(storage: BackupStorage, log: LogSummary) -> Comparison:
+    """Compare a member's log with the newest backup."""
     problem = f"{storage.url} did not answer within {COMPARISON_S:g} s"
     try:
         with trio.move_on_after(COMPARISON_S):
             view = FolderView(None, await storage.list())
             # A cluster that an operator has displaced may have left backups with higher revisions.
-            replaced = view.lineage[1:] if view.current == cluster_id else []
+            replaced = view.lineage[1:] if view.current == log.end.cluster_id else []
             newest = next(
                 (one for one in catalog.complete_backups(view.listing) if one.cluster_id not in replaced), None
             )
-            if newest is None or not await _is_ahead(storage, newest, machine, cluster_id, log_end):
+            if newest is None or not await _is_ahead(storage, newest, log):
                 return Comparison()
             url, at = f"{storage.url}/{newest.name}", f"{newest.taken_at:%Y-%m-%d %H:%M:%S} UTC"
             return Comparison(url, (f"the backup {url} of {at} has writes that this log lacks.",))
@@ -64,16 +68,14 @@ async def _has_later_entry(storage: BackupStorage, backup: catalog.StoredBackup,
     return backup.index > index or (await _read_manifest(storage, backup.name)).meta.term > term
 
 
-async def _is_ahead(
-    storage: BackupStorage, backup: catalog.StoredBackup, machine: Machine, cluster_id: str, log_end: tuple[int, int]
-) -> bool:
-    if backup.cluster_id != cluster_id:
-        is_later = backup.revision > machine.revision
+async def _is_ahead(storage: BackupStorage, backup: catalog.StoredBackup, log: LogSummary) -> bool:
+    if backup.cluster_id != log.end.cluster_id:
+        is_later = backup.revision > log.revision
     else:
-        is_later = await _has_later_entry(storage, backup, *log_end)
-    if is_later and backup.fingerprint == catalog.fingerprint_of(machine):
+        is_later = await _has_later_entry(storage, backup, log.end.term, log.end.index)
+    if is_later and backup.fingerprint == log.fingerprint:
         # Only sessions or members differ, unless a write came between the backup's fingerprint and its snapshot.
-        return read_header((await _read_manifest(storage, backup.name)).extra).user_commands > machine.user_commands
+        return read_header((await _read_manifest(storage, backup.name)).extra).user_commands > log.user_commands
     return is_later
 
 

@@ -74,6 +74,7 @@ class BackupFolder:
         self.view = FolderView(None, {})  # the result of the last read
         self.predecessors: tuple[str, ...] = ()  # of this member's cluster, as its disk records them
         self.record = FolderRecord()  # also from its disk
+        self.awaits_checks = False  # whether this member was recovered, and may not replace its predecessors yet
         self.on_read: Callable[[FolderView], object] | None = None
         self.upload: StoredBackup | None = None  # the last one that this member has begun
         self.claimed_for = ""  # the last cluster for which this process has replaced another one

@@ -23,7 +23,7 @@ class Standing(Enum):
     FOREIGN = auto()  # the folder names another cluster, which is not known to be a successor
     IN_DOUBT = auto()  # the folder shows a successor, but that may have been a drill in a copy of the folder
     WRONG_KEY = auto()  # the folder belongs to a cluster that has none of the member's keys
-    RESTORE_PENDING = auto()  # the member was restored by hand, and has yet to see that the current cluster has ended
+    RESTORE_PENDING = auto()  # the member was restored or recovered, and has yet to see the current cluster's end
 
     def ends_cluster(self, view: FolderView) -> bool:
         """Return whether a disposable member with this standing becomes a new node."""
@@ -64,4 +64,6 @@ def standing_in(
 ) -> Standing:
     """Judge the member that uses ``folder`` by ``view``, which defaults to the last read."""
     view, own, url = view or folder.view, replace(own, key_names=folder.key_names()), folder.storage.location
+    if folder.awaits_checks and view.may_succeed(own, folder.predecessors):
+        return Standing.RESTORE_PENDING
     return decide_standing(view, own, folder.predecessors, folder.record, url, suspects_copy=suspects_copy)

@@ -198,7 +198,8 @@ class BackupWriter:
                 )
             if standing is Standing.CURRENT or (standing is Standing.STOPPED and is_recovering):
                 if folder.view.current in ("", self._cluster_id):
-                    await folder.sign(self._own_sign())
+                    is_leaderless = self._replica.raft.leader is None and not is_recovering
+                    await folder.sign(replace(self._own_sign(), is_leaderless=is_leaderless))
                 if not folder.view.names(self._cluster_id):
                     await folder.enter(self._own_sign())
                 await folder.tidy()

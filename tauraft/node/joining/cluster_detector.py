@@ -7,7 +7,8 @@ membership may have been replaced during a partition.
 The detector acts on what it learns in five ways:
 
 - If this cluster is empty and the other cluster takes precedence, the detector proposes ``Dissolve``.
-- If both clusters have data, the detector reports the split brain in the status and the log.
+- If both clusters have data, the detector reports the split brain in the status and the log. ``yielding`` decides
+  whether this cluster serves meanwhile.
 - If another member says that this cluster was dissolved, the detector stores that news in ``told``, so that the node
   can join the other cluster.
 - If it meets the cluster that a recovering member has announced, the detector sets ``told`` too.
@@ -26,8 +27,9 @@ import trio
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import TauraftError
 from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, PeerReport, Side, State, meet
+from tauraft.node.joining.yielding import Yielding
 from tauraft.protocol.system import Dissolve
-from tauraft.server.replica import Replica
+from tauraft.server.replica import Replica, confirm_read
 from tauraft.transport.transport import PeerUnreachable, Transport
 from tauraft.util.addresses import is_name, split_address
 from tauraft.util.logs import get_logger
@@ -35,6 +37,7 @@ from tauraft.util.recent_map import RecentMap
 
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 60.0  # a node may have a thousand namespaces that each poll a dead address
+FIRST_SEARCH_S: Final = 5.0  # how long a restored cluster may keep its clients waiting for peers that do not answer
 AT_ONCE: Final = 4
 MOST_OTHERS: Final = 32
 # A node that follows a recovery records this id in place of its old cluster's. Nodes pass their records on, and the old
@@ -70,18 +73,26 @@ class ClusterDetector:
         self.unknown_members: dict[str, tuple[str, ...]] = {}
         self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
         self._successors: dict[bytes, int] = {}  # the number of leader changes when each id was announced
+        self._yielding = Yielding(replica)
         formation.met_another = self._was_greeted
         replica.inbox.heard_unknown_member = self._heard_unknown_member
 
     async def run(self) -> None:
+        if self._yielding.is_derived:
+            with trio.move_on_after(FIRST_SEARCH_S):
+                await confirm_read(self._replica)  # of two clusters that start together, the later one finds a leader
+                await self.look_around()
+            self._yielding.note_search(self._replica.clock_ns())
         pause_s = FIRST_PAUSE_S
         while True:
             with trio.move_on_after(pause_s * self._random.uniform(0.75, 1.25)):
                 await self._news.wait()
                 pause_s = FIRST_PAUSE_S
             self._news = trio.Event()
+            began_ns = self._replica.clock_ns()
             await self.look_around()
-            pause_s = min(pause_s * 1.5, LONGEST_PAUSE_S)
+            self._yielding.note_search(began_ns)
+            pause_s = FIRST_PAUSE_S if self._yielding.is_watchful else min(pause_s * 1.5, LONGEST_PAUSE_S)
 
     def await_successor(self, cluster_id: bytes) -> None:
         """Leave this cluster for ``cluster_id`` on meeting it, provided that this one has had no leader since this call."""
@@ -118,6 +129,8 @@ class ClusterDetector:
         While there is a leader, this cluster's members are left out.
         """
         peers, nameless = dict(self._others), list[str]()
+        for rival in self._yielding.rivals():  # one lost answer must not end the wait
+            peers |= dict(rival.contacts)
         for discoverer in self._discoverers:
             for found in discoverer.look():
                 if found.peer_id is not None:
@@ -210,5 +223,6 @@ class ClusterDetector:
                 text = replica.rivals.note(other, tuple(contacts))
                 if text:
                     _log.warning("%s: %s", replica.namespace, text)
+                self._yielding.note_answer(other)
             case Outcome.STAY:
                 pass  # the other cluster has just heard of this one, and will dissolve itself

@@ -3,7 +3,8 @@
 Any member of either cluster accepts the request, but a member of the discarded cluster carries it out. A member of the
 kept cluster therefore forwards the request. There are two steps:
 
-1. The kept cluster commits ``Keep``, which raises its revision and its ids above the discarded cluster's.
+1. The kept cluster commits ``Keep``, which raises its revision and its ids above the discarded cluster's. It then
+   begins a hold-off, because a program that is cut off may rely on a hold of the discarded cluster (SAFETY 55).
 2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
    members leave it (``node.participant``).
 
@@ -20,7 +21,8 @@ import trio
 
 from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
-from tauraft.protocol.system import Dissolve, Keep
+from tauraft.limits import MAX_SESSION_TTL_S, SECOND_NS
+from tauraft.protocol.system import Dissolve, Keep, ProlongHoldOff
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import wait_until
 from tauraft.server.replica import LeaderInfo, Replica, Rival
@@ -31,6 +33,7 @@ MOST_CONTACTS: Final = 8
 PROPOSE_AGAIN_S: Final = 1.0
 COMMIT_TIMEOUT_S: Final = 8.0
 LOOK_TIMEOUT_S: Final = 3.0
+DISSOLVING_NS: Final = SECOND_NS  # for how much longer the discarded cluster usually renews its sessions
 GREATEST: Final = 1 << 62  # the limit for revisions and decision numbers, safely below an overflow
 SHORTEST_ID: Final = 4  # the shortest prefix of a cluster id that is accepted
 IDS_MAY_REPEAT: Final = (
@@ -94,6 +97,13 @@ class Healing:
                 f"'floor' (at least 0) to be ints below 2**62, got {number!r:.50} and {floor!r:.50}; nothing was done",
                 option="number",
             )
+        ttl_ns = arguments.get("session_ttl_ns", 0)
+        if type(ttl_ns) is not int or not 0 <= ttl_ns <= MAX_SESSION_TTL_S * SECOND_NS:
+            raise InvalidArgument(
+                "`tauraft heal` received a malformed request from another node: expected 'session_ttl_ns' to be an int "
+                f"of at most {MAX_SESSION_TTL_S:g} s, got {ttl_ns!r:.50}; nothing was done",
+                option="session_ttl_ns",
+            )
         if cluster_id != self._replica.cluster_id.hex():
             raise Refused(
                 "another-cluster",
@@ -103,7 +113,16 @@ class Healing:
         number = max(number, self._newest_number() + 1)
         raises_ids = self._replica.machine.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
         await self._decide(Keep(number, self._replica.cluster_id, floor, raises_ids))
+        if ttl_ns and self._replica.machine.level >= levels.PROLONGS_HOLD_OFF:
+            await self._hold_off(ttl_ns + DISSOLVING_NS)
         return {"number": number, "raised_ids": raises_ids}
+
+    async def _hold_off(self, duration_ns: int) -> None:
+        replica = self._replica
+        until_ns = (
+            replica.machine.now_ns + duration_ns
+        )  # the caller has just committed an entry, so this time is recent
+        await self._commit(ProlongHoldOff(duration_ns), lambda: (replica.machine.hold_off_ends_ns or 0) >= until_ns)
 
     def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
         own = self._replica.cluster_id
@@ -161,6 +180,7 @@ class Healing:
             "number": self._newest_number() + 1,
             "floor": floor.revision,
             "keep_ids": keep_ids,
+            "session_ttl_ns": max((session.ttl_ns for session in machine.sessions), default=0),
         }
         kept = await self._ask(contacts, "keep", request)
         number = kept["number"]

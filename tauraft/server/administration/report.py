@@ -150,8 +150,8 @@ def warnings(replica: Replica) -> list[str]:
     ]
     if replica.trust.is_tail_suspect:
         said.append(
-            "the last record of this replica's log is damaged and may have been acknowledged, so it does not vote "
-            "until a leader has sent that entry again; if no leader can be elected without its vote, `tauraft "
+            "the end of this replica's log is damaged or missing and may have been acknowledged, so it does not vote "
+            "until a leader has sent it again; if no leader can be elected without its vote, `tauraft "
             "--stale` can still read this node's data"
         )
     said += [text for _, text in sorted(replica.trust.warnings.items())]
@@ -256,8 +256,8 @@ def _of_hold_off(replica: Replica) -> str:
         return ""
     left_s = math.ceil((ends_ns - replica.now_of_reads_ns(0)) / SECOND_NS)
     return (
-        f"this cluster was restored or recovered, and grants no lock or other hold for another {left_s} s, because "
-        "programs may still rely on those of the old cluster"
+        f"this cluster was restored, recovered or healed, and grants no lock or other hold for another {left_s} s, "
+        "because programs may still rely on those of another cluster"
     )
 
 

@@ -5,6 +5,7 @@ lock, is rolled back and *deferred*. Its caller waits as it would for a lock tha
 retries work as usual. ``postponed`` keeps the deferred commands.
 
 Plugins need no code for this. SAFETY 55 has the argument and the limits, and ``node.new_cluster`` begins the hold-off.
+`tauraft heal` and a rival that answers (SAFETY 111) prolong it, or begin one in a cluster whose sessions have holds.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from functools import partial
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Message
+from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import SECOND_NS
-from tauraft.protocol.system import Tick
+from tauraft.protocol import AnswerKind
+from tauraft.protocol.system import Tick, Transaction
+from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.postponed import PostponedWork
-from tauraft.server.state_machine.runner import Result, Runner
+from tauraft.server.state_machine.runner import Raised, Result, Runner
 from tauraft.util.names import SYSTEM
 
 # The longest default TTL of a session, which is that of a detached session. A backup does not show the sessions that
@@ -51,15 +55,22 @@ class HoldOff:
         return max(MIN_DEFAULT_NS, left_ns, *(session.ttl_ns for session in self._sessions))
 
     def begin(self, duration_ns: int) -> None:
-        """Grant no hold for ``duration_ns``, in place of any earlier hold-off. The state must have no sessions."""
+        """Grant no hold for ``duration_ns``, in place of any earlier hold-off."""
         self._runner.in_own_scope(partial(self._timers.cancel, *HOLD_OFF))
         if duration_ns:
             ends_ns, payload = self._runner.now_ns + duration_ns, self._registry.encode(Tick())
             self._runner.in_own_scope(partial(self._timers.schedule, *HOLD_OFF, ends_ns, payload, False))
 
+    def prolong(self, duration_ns: int) -> None:
+        """Grant no hold for at least ``duration_ns``. A deferred command that is due earlier is then deferred again."""
+        if self._runner.now_ns + duration_ns > (self.ends_ns or 0):
+            self.begin(duration_ns)
+
     def run_or_defer(self, payload: bytes, message: Message[Any], session_id: int, sequence: int) -> Result:
         """Run a command during the hold-off. If it takes a hold, roll it back and defer it."""
         runner = self._runner
+        # A session from before the hold-off must be able to renew and release its holds, so only tokens count for it.
+        exempt = [name for name in _plugins_of(message) if self._already_holds(name, session_id)]
         first, journal_start, mark = runner.revision + 1, len(self._tables.journal), runner.begin()
         result = runner.run_command(message, session_id, sequence)
         revision = runner.context.revision
@@ -68,7 +79,7 @@ class HoldOff:
         if result[0] is None:
             must_wait = any(map(_has_holds, fsms))
         else:
-            must_wait = self.has_issued_token(first) or self._may_hold(fsms, session_id)
+            must_wait = self.has_issued_token(first) or self._may_hold(fsms, session_id, exempt)
         if not must_wait:
             runner.context.revision = revision  # the dry run in ``_may_hold`` has used the context
             self._tables.commit()
@@ -78,12 +89,40 @@ class HoldOff:
         return self._postponed.defer(payload, session_id, sequence, self._system.timer_places[HOLD_OFF].deadline_ns)
 
     def has_issued_token(self, first: int) -> bool:
-        """Return whether the running command, which began at revision ``first``, has issued a valid fencing token."""
-        return any(map(self._runner.is_held, range(first, self._runner.revision + 1)))
+        """Return whether the running command, which began at revision ``first``, has issued a valid fencing token.
 
-    def _may_hold(self, fsms: list[FSM], session_id: int) -> bool:
-        granting = [fsm for fsm in fsms if not FsmOptions(type(fsm)).only_registers_sessions]
+        A command that serves a caller who has been waiting since before the hold-off does not count. Otherwise releasing a
+        lock or putting an item into a queue would time out.
+        """
+        runner = self._runner
+        if runner.level >= levels.PROLONGS_HOLD_OFF and any(
+            kind is AnswerKind.VALUE and (fsm := runner.wake(waiting.fsm)) is not None and _has_holds(fsm)
+            for _, waiting, kind, _ in runner.effects
+        ):
+            return False
+        return any(map(runner.is_held, range(first, runner.revision + 1)))
+
+    def _already_holds(self, name: str, session_id: int) -> bool:
+        runner = self._runner
+        if runner.level < levels.PROLONGS_HOLD_OFF or name == runner.paused or (fsm := runner.wake(name)) is None:
+            return False
+        found = runner.attempt(runner.would_release, [fsm], session_id)
+        if isinstance(found, Raised):
+            found.release()
+            return False
+        self._tables.rollback()
+        return found
+
+    def _may_hold(self, fsms: list[FSM], session_id: int, exempt: list[str]) -> bool:
+        granting = [
+            fsm for fsm in fsms if fsm.fsm_name not in exempt and not FsmOptions(type(fsm)).only_registers_sessions
+        ]
         return self._runner.may_hold(granting, session_id)
+
+
+def _plugins_of(message: Message[Any]) -> list[str]:
+    parts = message.commands if isinstance(message, Transaction) else ()
+    return sorted({names_of(part)[0] for part in parts}) or [message.fsm]
 
 
 def _has_holds(fsm: FSM) -> bool:

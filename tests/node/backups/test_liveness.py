@@ -1,8 +1,8 @@
-"""Which signs of life make `tauraft recover` refuse on a stopped node. Covers: SAFETY 85."""
+"""Which signs of life keep a recovered member from starting. Covers: SAFETY 85."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,6 @@ def later(**changes: Any) -> bytes:
 def watch(
     first: bytes | None,
     writes: Mapping[float, bytes],
-    key_names: Collection[str] = (),
     outage_s: tuple[float, float] = (99, 99),
 ) -> tuple[bool, float]:
     """Return whether a sign of life is found, and after how long. ``writes`` has the later signs by their times."""
@@ -49,7 +48,7 @@ def watch(
         storage.is_down = outage_s[0] == 0
         async with trio.open_nursery() as tasks:
             tasks.start_soon(play)
-            sign = await find_sign_of_life(storage, OWN, key_names)
+            sign = await find_sign_of_life(storage, OWN)
             tasks.cancel_scope.cancel()
         return sign is not None, trio.current_time()
 
@@ -63,13 +62,21 @@ def watch(
 )
 @pytest.mark.parametrize("first", [FIRST.encode(), b""], ids=["whole", "half written"])
 def test_the_next_sign_of_the_members_cluster_is_found(first: bytes, sign: bytes) -> None:
-    assert watch(first, {SIGN_EVERY_S + 0.5: sign}, ["11111111", "22222222"])[0]
+    assert watch(first, {SIGN_EVERY_S + 0.5: sign})[0]
 
 
 @pytest.mark.parametrize(
     "sign",
-    [FIRST.encode(), later(index=49), later(term=2, index=60), later(is_stopped=True), later(cluster_id="bb"), b"{"],
-    ids=["unchanged", "shorter log", "earlier term", "stop mark", "successor", "damaged"],
+    [
+        FIRST.encode(),
+        later(index=49),
+        later(term=2, index=60),
+        later(is_stopped=True),
+        later(cluster_id="bb"),
+        b"{",
+        later(is_leaderless=True),
+    ],
+    ids=["unchanged", "shorter log", "earlier term", "stop mark", "successor", "damaged", "no leader"],
 )
 def test_no_sign_is_found_unless_the_old_cluster_may_have_a_leader(sign: bytes) -> None:
     is_found, waited_s = watch(FIRST.encode(), {2.5: sign})
@@ -90,10 +97,9 @@ def test_a_short_outage_does_not_end_the_watch() -> None:
         {"first": None},
         {"first": later(is_stopped=True)},
         {"first": later(cluster_id="bb")},
-        {"first": FIRST.encode(), "key_names": ["22222222"]},
         {"first": FIRST.encode(), "outage_s": (0, 99)},
     ],
-    ids=["no sign", "stop mark", "another cluster", "another key", "outage"],
+    ids=["no sign", "stop mark", "another cluster", "outage"],
 )
 def test_a_recovery_that_cannot_be_shown_to_replace_a_running_cluster_does_not_wait(case: dict[str, Any]) -> None:
     is_found, waited_s = watch(writes={2.5: later()}, **case)
@@ -102,4 +108,4 @@ def test_a_recovery_that_cannot_be_shown_to_replace_a_running_cluster_does_not_w
 
 def test_a_missing_directory_shows_no_sign(tmp_path: Path) -> None:
     storage = FsspecStorage((tmp_path / "missing").as_uri(), "/raft/test")
-    assert trio.run(find_sign_of_life, storage, OWN, ()) is None
+    assert trio.run(find_sign_of_life, storage, OWN) is None

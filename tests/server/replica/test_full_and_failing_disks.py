@@ -284,6 +284,7 @@ async def test_a_voter_whose_tail_may_be_lost_votes_only_after_a_leader_has_resy
         assert world.leader is None, "the third must not lead: it lacks what was acknowledged"
         assert lost.replica is not None
         assert lost.replica.trust.is_tail_suspect
+        assert "the end of its log is damaged or missing" in lost.replica.unavailable_reason
         assert any("does not vote" in line for line in (await lost.administration.call("status", {}))["warnings"])
         leader.start()
         await world.wait_for_leader()

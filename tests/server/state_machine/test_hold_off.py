@@ -16,7 +16,7 @@ from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.http.api.session_routes import open_session
 from tauraft.protocol.delegation import WAIT_TIMED_OUT
-from tauraft.protocol.system import Deferred, EvictHistory, Retire, RunDeferred, SetQuota, Transaction
+from tauraft.protocol.system import Deferred, EvictHistory, ProlongHoldOff, Retire, RunDeferred, SetQuota, Transaction
 from tauraft.server.replica.proposing.admission import Admission
 from tauraft.server.state_machine import Item
 from tauraft.server.state_machine.hold_off import MIN_DEFAULT_NS
@@ -40,7 +40,7 @@ from tauraft_primitives.cron.messages import Declare, Pause, Policy, Register, S
 from tauraft_primitives.elections.messages import Campaign
 from tauraft_primitives.groups.messages import Join
 from tauraft_primitives.kv.messages import Get, GrantLease, Put, PutIf
-from tauraft_primitives.locks.messages import Acquire, AcquireAll, Info, Release
+from tauraft_primitives.locks.messages import Acquire, AcquireAll, Info, Release, Renew
 from tauraft_primitives.once.messages import Begin
 from tauraft_primitives.partitions.messages import JoinWorkers
 from tauraft_primitives.queues.messages import Enqueue, TakeItems
@@ -192,6 +192,31 @@ def test_a_waiting_worker_gets_no_item_that_arrives_during_the_hold_off(replica:
     assert not reply.is_done
     replica.advance(20)
     assert len(reply.value) == 1
+
+
+def test_a_prolonged_hold_off_defers_a_waiting_command_again_and_is_never_shortened(replica: Harness) -> None:
+    reply = replica.open().run(Acquire("lock"))
+    replica.advance(15)
+    replica.system(ProlongHoldOff(10 * SECOND_NS))
+    replica.system(ProlongHoldOff(SECOND_NS))
+    replica.advance(9.999)
+    assert not reply.is_done
+    replica.advance(0.001)
+    assert reply.value
+
+
+def test_a_hold_off_in_a_running_cluster_delays_only_new_holds(replica: Harness) -> None:
+    replica.advance(20)
+    holder, waiter, producer = (replica.open() for _ in range(3))
+    token = holder.run(Acquire("lock", ttl=5.0)).value.token
+    assert holder.run(Acquire("other")).is_done and holder.run(PutIf("attached", b"1", attach=0)).is_done
+    waiting = [waiter.run(Acquire("lock")), waiter.run(TakeItems("mail", wait=True))]
+    replica.system(ProlongHoldOff(10 * SECOND_NS))
+    assert not holder.run(Acquire("new")).is_done and not producer.run(PutIf("new", b"1", attach=0)).is_done
+    assert holder.run(Renew("lock", token)).is_done
+    assert holder.run(Transaction((encode_message(Put("key", b"1")),))).is_done
+    assert holder.run(Release("lock", token)).is_done and producer.run(Enqueue("mail", b"letter")).is_done
+    assert all(reply.is_done for reply in waiting)
 
 
 @dataclass(frozen=True, slots=True)

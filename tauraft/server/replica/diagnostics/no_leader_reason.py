@@ -14,6 +14,10 @@ ADVISE_AFTER_NS: Final = 30_000_000_000
 MAJORITY_ADVICE: Final = (
     "; start them with their data, or run `tauraft recover` on a surviving member's host if they are gone for good"
 )
+LOST_TAIL_ADVICE: Final = (
+    "; this member does not vote, because the end of its log is damaged or missing. If the other voters are no majority, "
+    "stop all members and run `tauraft recover` on the one with the most of the log"
+)
 
 
 def unavailable_reason(replica: Replica) -> str:
@@ -33,6 +37,8 @@ def unavailable_reason(replica: Replica) -> str:
     running = sorted(membership.voters.difference(_voters_away(replica)))
     if len(running) <= len(membership.voters) // 2 and replica.clock_ns() - since >= ADVISE_AFTER_NS:
         return voters_running(replica) + MAJORITY_ADVICE
+    if replica.trust.is_tail_suspect:
+        return voters_running(replica) + LOST_TAIL_ADVICE
     return voters_running(replica) + _possible_blockers(replica, running)
 
 
