@@ -87,7 +87,7 @@ def _stalled_voters(replica: Replica) -> list[str]:
 def old_versions_needed_by(replica: Replica) -> dict[str, list[str]]:
     """Return the peer ids of the members that may still need an old version, for each plugin that has one installed.
 
-    A member counts until it has reported otherwise, so one that is down or runs tauraft 0.4.0 counts too (SAFETY 62).
+    A member counts until it has reported otherwise, so one that is down counts too (SAFETY 62).
     """
     members, cleared = sorted(replica.raft.membership.all_members()), replica.health.cleared()
     installed = {offer[:2] for row in replica.machine.system.replicas.values() for offer in row.supported}
