@@ -14,7 +14,7 @@ from tauraft.engine.engine import SystemClock
 from tests.node.single_host import NAMESPACE, Host
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("old_levels")]
 
 
 def assert_grows(issued):
@@ -71,7 +71,7 @@ def test_ids_jump_after_a_recovery_only_once_the_cluster_level_rises(tmp_path):
     host.issue(max_level=2)
     (warning,) = host.begin_anew("recover", "--yes")["warnings"]
     assert "max_level" in warning
-    assert host.issue(max_level=2)[1] == 1_001, "members of older releases must compute the same ids"
+    assert host.issue(max_level=2)[1] == 1_001, "a log below level 3 must give the same ids as before"
     assert host.issue()[1] > 10**15
 
 

@@ -131,6 +131,7 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
         "stored schema of a row",
     ],
 )
+@pytest.mark.usefixtures("old_levels")
 def test_a_start_with_a_class_edited_in_place_fails_and_says_which_edit_to_undo(
     tmp_path: Path, changed: Callable[[], type[FSM]], with_snapshot: bool, level: int, said: str
 ) -> None:

@@ -17,6 +17,8 @@ from typing import Any
 
 import pytest
 
+from tauraft import config
+from tauraft.errors import InvalidOption
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.server.state_machine import levels
 
@@ -107,3 +109,9 @@ def test_no_caller_checks_for_a_level_that_every_running_cluster_has() -> None:
 def test_a_check_is_needless_if_all_running_clusters_give_the_same_result(source: str, is_needless: bool) -> None:
     module = SimpleNamespace(levels=levels, OWN=2, LOWEST=LOWEST_LEVEL, LOWEST_LEVEL=LOWEST_LEVEL)
     assert any(needless_checks(source, lambda: module)) == is_needless
+
+
+def test_no_option_holds_a_cluster_below_the_lowest_level() -> None:
+    assert config.cluster_options("/raft/a", {"max_level": LOWEST_LEVEL}).max_level == LOWEST_LEVEL
+    with pytest.raises(InvalidOption, match="max_level"):
+        config.cluster_options("/raft/a", {"max_level": LOWEST_LEVEL - 1})

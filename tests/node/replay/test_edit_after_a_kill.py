@@ -98,6 +98,7 @@ def test_a_tail_in_which_a_new_handler_would_run_is_refused(author, taken):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("old_levels")
 def test_a_tail_without_receipts_is_refused(author):
     with author.start(max_level=5) as cluster:
         cluster.snapshot()

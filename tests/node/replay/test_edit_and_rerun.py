@@ -26,7 +26,7 @@ from tests.node.replay.authors import (
     Author,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("old_levels")]
 
 
 @pytest.fixture

@@ -163,6 +163,7 @@ def test_a_reset_after_a_crash_keeps_other_data(developer, edit, counts):
     ],
     ids=["digests", "sessions", "receipts"],
 )
+@pytest.mark.usefixtures("old_levels")
 @without_closing_snapshots()
 def test_a_reset_after_a_crash_is_refused_if_other_data_would_change(developer, monkeypatch, level, snapshot, text):
     monkeypatch.setenv("TAURAFT_MAX_LEVEL", str(level))

@@ -14,7 +14,7 @@ from tests.fsm.plugins_of import NAME, message
 from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("old_levels")]
 NAMESPACE = "/raft/replay"
 Work = message("Work", Command[int], ("revisions", int), ("key", str))
 Rows = message("Rows", Query[tuple[str, ...]])
