@@ -5,11 +5,12 @@ from random import Random
 import pytest
 import trio
 
+from tauraft.config import PRESETS
 from tauraft.errors import Refused
 from tauraft.facade.version_checks import LEVEL_WAIT_S
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.server.administration import report
-from tauraft.server.replica import name_of
+from tauraft.server.replica import Timing, name_of
 from tauraft.server.state_machine import levels
 from tauraft.simulator.world import run_world
 from tests.simulator.chaos.programs import Program
@@ -62,9 +63,11 @@ def test_a_new_cluster_serves_at_the_newest_level_whenever_it_loses_founders(see
     run_world(seed, story, replicas=replicas)
 
 
-def test_old_data_is_served_at_the_newest_level_although_a_member_stays_away():
+@pytest.mark.parametrize("preset", PRESETS)
+def test_old_data_is_served_at_the_newest_level_although_a_member_stays_away(preset):
     async def story(world):
         first, second, away = world.nodes
+        world.timing = Timing(PRESETS[preset].heartbeat_s, PRESETS[preset].election_s)
         await run_old_cluster(world)
         await away.kill()
         await upgrade(first, second)
@@ -93,6 +96,21 @@ def test_a_start_fails_and_names_a_running_member_that_is_too_old():
         assert await level_at_start(world, first) == levels.NEWEST
 
     run_world(0, story)
+
+
+def test_a_relayed_program_starts_although_its_member_has_not_applied_the_log():
+    async def story(world):
+        *others, lagging = world.nodes
+        for node in others:
+            node.start()
+        leader = await world.wait_for_leader()
+        await world.wait_until(lambda: leader.replica.machine.level == levels.NEWEST)
+        world.network.cut(leader.peer_id, lagging.peer_id)
+        lagging.start()
+        await world.wait_until(lambda: lagging.is_up)
+        assert await level_at_start(world, lagging) == levels.OLDEST  # the status is that of the member itself
+
+    run_world(1, story)
 
 
 def test_a_dead_member_keeps_the_level_of_a_cluster_that_serves():

@@ -91,6 +91,7 @@ from tauraft.server.state_machine import Item, Outcome, SessionEvent, StoredStat
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import MessageStream, StreamClosed, offer_to
 from tauraft.util.logs import get_logger
+from tauraft.util.names import SYSTEM
 
 logger = get_logger("tauraft.command_service")
 
@@ -658,6 +659,8 @@ class CommandService:
             end.deliver(self.relay.answer(end, call, self._changes.close_once))
         elif call.method == CHECKS_ORDER:
             end.deliver(Response(call.request, 0, pack_bytes(self._replica.level >= levels.CHECKS_ORDER)))
+        elif call.method == PLUGIN_VERSION and call.arguments.get("name") == SYSTEM and end in self._relayed:
+            self._relayed[end].send(call)  # this member may not have applied the entry that raised the level
         elif call.method == PLUGIN_VERSION:
             name = call.arguments.get("name")
             standing = self._replica.version_standing(name if isinstance(name, str) else "")
