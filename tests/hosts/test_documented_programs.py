@@ -76,6 +76,21 @@ def test_the_program_of_the_readme_forms_one_cluster_in_which_scripts_take_the_l
     assert_scripts_share_one_cluster(hosts, members, script, first_number=4)
 
 
+def test_hosts_that_ran_alone_before_the_readmes_program_wait_until_one_cluster_is_kept(hosts: Hosts) -> None:
+    first = "import tauraft\nwith tauraft.Cluster('/raft/app') as cluster:\n    cluster.counter('reports').add(1)"
+    assert [alone.end() for alone in [host.script(first) for host in hosts.hosts]] == [0, 0, 0]
+    distribute_key(hosts, README)
+    members = [host.script(documented(README, "three hosts and one key")) for host in hosts.hosts]
+    wait_until(lambda: all("no clients are served" in one.errors for one in members), "each says why it waits")
+
+    def ids() -> list[str]:
+        return re.findall(r"SplitBrain: .* this one \((\w+)\)", members[0].errors)
+
+    wait_until(lambda: len(ids()) == 2, "the first host has met both others")
+    assert hosts[0].start(["-m", "tauraft", "-n", "/raft/app", "heal", "--keep", ids()[0]]).end() == 0
+    assert len({member.line() for member in members}) == 3
+
+
 def test_the_program_for_a_local_network_forms_one_cluster_even_if_the_hosts_miss_each_other_at_first(
     hosts: Hosts,
 ) -> None:

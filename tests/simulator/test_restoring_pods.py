@@ -15,8 +15,7 @@ from tauraft.node.backups.claims import Claim
 from tauraft.node.backups.folder import SILENCE_S
 from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.simulator.world import World
-from tauraft.util.addresses import normal
-from tests.simulator.chaos.pods import SERVICE, assembling_pods
+from tests.simulator.chaos.pods import assembling_pods
 from tests.simulator.deployment import Deployment, clusters_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
@@ -157,7 +156,7 @@ async def test_a_removed_member_writes_no_backup_into_the_storage_of_a_later_clu
     await leader.terminate()
     deployment.storage.files.clear()
     [new] = deployment.start(1, expect=1)
-    world.network.names[normal(SERVICE)] = (f"/memory/{new.peer_id}",)
+    world.network.partition([new.peer_id], [overlooked.peer_id])
     await deployment.until_ready([new])
     await deployment.put(new, b"new")
     await new.terminate()
