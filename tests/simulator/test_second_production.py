@@ -251,3 +251,15 @@ async def test_heal_grants_no_lock_on_which_a_program_of_the_discarded_cluster_m
     await never(hosts, [contender], 1, 10)  # the TTL of a session whose program has not heard of the heal
     await hosts.until(lambda: contender.holds, 3)
     assert holders[0].holds
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_a_copy_below_its_expect_serves_soon_after_its_original_has_stopped(hosts: SimulatedHosts) -> None:
+    original, copy = hosts.by_name.values()
+    await found_alone(original)
+    hosts.network.heal()
+    copy.options["expect"] = 3
+    await restore(copy, await back_up(original))
+    await hosts.until(lambda: copy.rivals == 1)
+    await original.kill()
+    await hosts.until(lambda: not replica_of(copy).gate.reason, 60)
