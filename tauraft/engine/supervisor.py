@@ -3,13 +3,14 @@
 `tauraft lock run` and cron jobs use it. A lock or a job passes to another host within milliseconds of this process's
 death, so the child and everything that it has started must stop too.
 
-The supervisor forks a *guard* (``guard.py``), which forks the *worker*. The worker gets its own session, and executes
-the command or calls the function (``forked_call.py``). Signals and the exit code travel through a socket to and from
-the guard. The supervisor therefore works even if the application ignores SIGCHLD or reaps all children itself.
+The supervisor starts a *guard* (``guard.py``), which forks the *worker*. The worker gets its own session, and executes
+the command or an interpreter that calls the function (``spawned_call.py``). Signals and the exit code travel through a
+socket to and from the guard. The supervisor therefore works even if the application ignores SIGCHLD or reaps all
+children itself.
 
+The guard of a function is a fresh interpreter. That of a command is forked, so that it also works without an interpreter.
 Python runs the application's finalizers and fork handlers inside ``os.fork``, where they can deadlock. A forked guard
 therefore reports that it is ready, and waits for the supervisor's consent. Until then, the supervisor kills it directly.
-``spawn_function`` avoids ``os.fork`` in this process altogether: the guard and the worker are both fresh interpreters.
 
 These processes are out of reach:
 
@@ -41,7 +42,7 @@ from typing import IO, Any, Final, NoReturn
 from tauraft import errors
 from tauraft.engine.bridge import SignalState
 from tauraft.engine.failures import in_words
-from tauraft.engine.processes import child_logs, forked_call, guard, job_process
+from tauraft.engine.processes import child_logs, function_call, guard, job_process
 from tauraft.engine.processes.guard import RunState
 from tauraft.types import as_seconds
 from tauraft.util import forks, system
@@ -54,14 +55,13 @@ CHECK_GUARD_S: Final = 1.0
 READY_CHECKS: Final = 30  # a guard that is not ready after this many checks has deadlocked
 READ_BYTES: Final = 1 << 16
 
-_Report = Callable[[str, object], None]
 _forking = threading.Lock()  # keeps one run's guard from inheriting the socket of another run that is just starting
 
 
 class Supervisor:
     """Runs one command or function in a child process, which is killed with its descendants if this process dies.
 
-    Call one of ``run_command``, ``run_function`` and ``spawn_function`` once. They block until the run ends, and raise
+    Call either ``run_command`` or ``spawn_function``, and only once. They block until the run ends, and raise
     ``InterruptedError`` without starting anything if ``terminate`` or ``kill`` was called before. The other methods
     never block or raise, and may be called at any time from any thread or signal handler.
 
@@ -84,7 +84,7 @@ class Supervisor:
         self._tenures: dict[int, Any] = {}  # by the field of ``RunState`` that has their deadline
         self._name, self._logs_traceback = name, logs_traceback
         self._grace_s = as_seconds(grace)
-        self._library = forked_call.async_library_here()
+        self._library = function_call.async_library_here()
         self._owner = os.getpid()
         self._lock = threading.RLock()  # reentrant, because a signal handler may interrupt its holder
         self._link: socket.socket | None = None
@@ -104,7 +104,7 @@ class Supervisor:
     @staticmethod
     def is_in_child() -> bool:
         """Return whether this process runs a supervisor's function. Background work should then accept no work."""
-        return job_process.is_job()
+        return job_process.is_spawned_job
 
     def bind(self, tenure: Any, limit: Any = None) -> None:
         """Terminate the run when the ``Tenure`` ``tenure`` is lost, and kill it when the ``Tenure`` ``limit`` is.
@@ -155,30 +155,26 @@ class Supervisor:
             kept = _named_descriptors(command) if account is None else []
             work = partial(_execute, command, env, cwd, account, streams, kept)
             state = stack.enter_context(self._shared_state())
-            return self._run(guard.GROUP if keep_daemons else guard.SESSION, work, readers, state)
+            scope = guard.GROUP if keep_daemons else guard.SESSION
+            guard.prctl()  # load it now, because a forked child could deadlock in an import
 
-    def run_function(self, function: Callable[[SignalState], object], stopped: Exception) -> tuple[int, str | None]:
-        """Call ``function`` in a forked child. Return the child's exit code, and the function's exception as text.
+            def start(link: int) -> int:
+                return _fork(partial(_be_guard, scope, self._grace_s, self._owner, link, state, work), GUARD_CODE)
+
+            return self._supervise(start, readers, state, is_ready=False)
+
+    def spawn_function(
+        self, load: Callable[[], Callable[[SignalState], object]], stopped: errors.TauraftError
+    ) -> tuple[int, str | None]:
+        """Start a fresh interpreter, and call the function that ``load()`` imports there.
+
+        Return the child's exit code, and the function's exception as text.
 
         The function's argument is a flag that SIGTERM sets. SIGTERM also raises ``stopped`` in the function, or cancels
         it if it is a coroutine. A coroutine runs under trio if this object was created under trio, and otherwise under
         asyncio. Processes that the function leaves behind are terminated. The function does not notice a SIGTERM that
         comes from anywhere but this object. An exit with code 0 counts as a return, unless the function was told to
         stop.
-        """
-
-        def work(link: int, report: _Report) -> None:
-            _die_with_parent(signal.SIGKILL)
-            job_process.is_forked_job = True
-            report("result", forked_call.call(function, stopped, self._library, state))
-
-        with self._shared_state() as state:
-            return self._outcome_of_function(self._run(guard.WORKER, work, {}, state), state)
-
-    def spawn_function(
-        self, load: Callable[[], Callable[[SignalState], object]], stopped: errors.TauraftError
-    ) -> tuple[int, str | None]:
-        """Do the same as ``run_function`` in a fresh interpreter, with the function that ``load()`` imports there.
 
         Both arguments are pickled. Django is set up if this process uses it, and the child's log records go to this
         process's handlers. The child's cluster objects connect as clients when they are first used.
@@ -281,20 +277,6 @@ class Supervisor:
                 self._unsent.insert(0, "")
                 self._link = link
                 self._send()
-
-    def _run(
-        self,
-        scope: str,
-        work: Callable[[int, _Report], None],
-        readers: Mapping[int, Callable[[bytes], object]],
-        state: RunState,
-    ) -> int:
-        guard.prctl()  # load it now, because a forked child could deadlock in an import
-
-        def start(link: int) -> int:
-            return _fork(partial(_be_guard, scope, self._grace_s, self._owner, link, state, work), GUARD_CODE)
-
-        return self._supervise(start, readers, state, is_ready=False)
 
     def _supervise(
         self,
@@ -473,7 +455,7 @@ def _fork(child: Callable[[], object], code: int) -> int:
 
 
 def _be_guard(
-    scope: str, grace_s: float, owner: int, link: int, state: RunState, work: Callable[[int, _Report], None]
+    scope: str, grace_s: float, owner: int, link: int, state: RunState, work: Callable[[int], NoReturn]
 ) -> None:
     report = partial(guard.report, link)
 
@@ -492,8 +474,7 @@ def _be_guard(
         report("worker", os.getpid())
         if os.read(gate, 2):  # nothing runs unless the guard is ready
             os.close(gate)
-            work(link, report)
-            os._exit(0)
+            work(link)
 
     def begin() -> None:
         gc.freeze()  # the application's garbage may have finalizers that delete files or close shared connections
@@ -536,7 +517,6 @@ def _execute(
     streams: Mapping[int, int],
     kept: Sequence[int],
     link: int,
-    report: _Report,
 ) -> NoReturn:
     for number, descriptor in streams.items():
         os.dup2(descriptor, number)

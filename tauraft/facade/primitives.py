@@ -540,7 +540,7 @@ class AsyncPrimitives(AsyncWith):
         start: datetime | None = None,
         end: datetime | None = None,
         run_now: bool = False,
-        process: bool | Literal["spawn"] = False,
+        process: Literal["spawn", False] = False,
         on_failure: Callable[[tauraft.TickRow], object] | None = None,
         concurrency: int | None = None,
         run_on: str = "leader",
@@ -579,8 +579,7 @@ class AsyncPrimitives(AsyncWith):
         - ``start`` and ``end`` limit when runs are scheduled, and an interval is counted from ``start``. ``run_now``
           adds one run when the job is first created.
         - ``process="spawn"`` runs the function in a new Python process, which is ended together with its own children
-          if the run must stop. A function that cannot be imported raises ``InvalidArgument``. Avoid ``process=True``,
-          which forks the application and can corrupt the work of its database and network connections.
+          if the run must stop. A function that cannot be imported raises ``InvalidArgument``.
         - ``on_failure`` is called with a ``TickRow`` when a run finally fails, is cut off or is skipped, or when no
           process can run it. It is called at least once, in one of the processes that pass it.
         - ``concurrency`` limits the runs of this function that the whole cluster has at a time. Further runs wait for

@@ -86,6 +86,20 @@ def test_a_module_that_starts_the_cluster_is_only_a_client_in_the_child(applicat
         cluster.close()
 
 
+def test_a_child_that_starts_the_cluster_takes_no_runs(application):
+    """Covers: SAFETY 87."""
+    text = """
+        @spawned
+        def job(tick):
+            sent, submit = [], cluster.submit
+            cluster.submit = lambda command, **options: (sent.append(command), submit(command, **options))[1]
+            cluster.start()
+            assert sent == []
+    """
+    with application(text, MEMBER).cluster as cluster:
+        assert run(cluster) == ("OK", None)
+
+
 def test_a_script_runs_the_declared_wrapper_without_a_fork_and_logs_once(tmp_path):
     text = """
         log.addHandler(logging.StreamHandler(sys.stdout))
@@ -413,15 +427,15 @@ def test_a_function_that_an_import_does_not_reach_is_refused(tmp_path, monkeypat
         exec(compile(script.read_text(), script, "exec"), vars(module))
 
 
-def test_a_misspelt_option_does_not_fork():
+@pytest.mark.parametrize("process", ["Spawn", 1])
+def test_a_misspelt_option_is_refused(process):
     with pytest.raises(errors.InvalidArgument, match="must be"):
-        MemoryCluster().cron("@yearly", name="job", process="Spawn")(print)
+        MemoryCluster().cron("@yearly", name="job", process=process)(print)
 
 
-def test_process_true_logs_its_danger_and_its_replacement(caplog):
-    MemoryCluster().cron("@yearly", name="job", process=True)(print)
-    [(_, level, message)] = caplog.record_tuples
-    assert level == logging.WARNING and "lose committed data" in message and 'process="spawn"' in message
+def test_process_true_is_refused_with_its_replacement():
+    with pytest.raises(errors.InvalidArgument, match=r'lose committed rows\. Use process="spawn"'):
+        MemoryCluster().cron("@yearly", name="job", process=True)(print)
 
 
 def test_a_repeated_error_is_logged_without_its_traceback(application, caplog):

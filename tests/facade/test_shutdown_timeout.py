@@ -114,23 +114,26 @@ loop.run_until_complete(main())
     ("process", "main"),
     [
         (False, "asyncio.run(main(close=True))"),
-        pytest.param(True, "asyncio.new_event_loop().run_until_complete(main(close=False))", marks=pytest.mark.slow),
+        pytest.param("spawn", "asyncio.new_event_loop().run_until_complete(main(close=False))", marks=pytest.mark.slow),
     ],
     ids=["thread", "child"],
 )
 def test_a_plain_function_that_hangs_does_not_keep_an_asyncio_program_alive(
-    process: bool, main: str, tmp_path: Path
+    process: bool | str, main: str, tmp_path: Path
 ) -> None:
     code = f"""
-import time
+from functools import partial
+from pathlib import Path
+from tests.spawned_jobs import hang
 cluster = tauraft.AsyncCluster("/raft/x", storage="memory")
 cluster.background(AsyncWork)
-reads, writes = os.pipe()
-cluster.cron("@yearly", name="job", run_now=True, process={process})(lambda tick: time.sleep(600 * os.write(writes, b"1")))
+pid_file = Path({str(tmp_path / "pid")!r})
+cluster.cron("@yearly", name="job", run_now=True, process={process!r})(partial(hang, pid_file))
 
 async def main(close):
     await cluster.start()
-    await asyncio.to_thread(os.read, reads, 1)
+    while not pid_file.exists():
+        await asyncio.sleep(0.01)
     if close:
         await cluster.close()
 

@@ -143,13 +143,12 @@ def check_refusals(address: str) -> None:
     with refused("key_file="):
         tauraft.Client(NAMESPACE, [address]).start()
     with MemoryCluster() as cluster:
-        for process in (True, "spawn"):
-            cluster.cron("@daily", name=f"job-{process}", process=process)(do_nothing)  # only the run is refused
-            with patch.object(logging.getLogger("tauraft.cron"), "disabled", True):  # a traceback would fail the tour
-                cluster.schedules.trigger(f"job-{process}")
-                cluster.advance(1)
-            [run] = cluster.schedules.history(f"job-{process}")
-            assert f"`process` of job 'job-{process}' is not available on Windows" in str(run.error), run
+        cluster.cron("@daily", name="spawned", process="spawn")(do_nothing)  # only the run is refused
+        with patch.object(logging.getLogger("tauraft.cron"), "disabled", True):  # a traceback would fail the tour
+            cluster.schedules.trigger("spawned")
+            cluster.advance(1)
+        [run] = cluster.schedules.history("spawned")
+        assert "`process` of job 'spawned' is not available on Windows" in str(run.error), run
         with refused("tauraft up --http"):
             tauraft.http.serve(cluster, "127.0.0.1:0")
 

@@ -1,13 +1,12 @@
 """Runs a tick of a cron job in a child process, which can be stopped where a thread cannot.
 
 The runner recognises a job whose function is an ``InChild``, and gets a ``Child`` from it for each tick. ``Spawned``
-and ``Forked`` wrap the function of a job with the option ``process``. `tauraft cron run` has another subclass for shell
-commands. All leave the processes to ``tauraft.handle.Supervisor``.
+wraps the function of a job with ``process="spawn"``. `tauraft cron run` has another subclass for shell commands. Both
+leave the processes to ``tauraft.handle.Supervisor``.
 """
 
 from __future__ import annotations
 
-import logging
 import signal
 import sys
 from abc import ABC, abstractmethod
@@ -24,7 +23,6 @@ from tauraft_primitives.cron.importing import Reference, note_declaration, refer
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES
 from tauraft_primitives.cron.tracebacks import shortened
 
-logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 STOP_S: Final = 5.0  # between SIGTERM and SIGKILL
 
 
@@ -72,20 +70,19 @@ def in_process(process: object, holder: object, job: str, function: Callable[...
     """Return ``function``, wrapped as the option ``process`` asks. The job's decorator must call this directly."""
     if not process:
         return function
-    if isinstance(process, str) and process != "spawn":
+    if process is True:
+        raise errors.InvalidArgument(
+            f"job {job!r} has process=True, which was removed because a fork shares the application's database "
+            'connections and can lose committed rows. Use process="spawn", with a function at the top level of a module',
+            option="process",
+        )
+    if process != "spawn":
         raise errors.InvalidArgument(f'process must be "spawn" or False, got {process!r:.50}', option="process")
     key = getattr(holder, "namespace", ""), job
     if Supervisor.is_in_child():  # this process takes no runs
         note_declaration(key, function)
         return function
-    if process == "spawn":
-        return Spawned(reference_to(key, function, sys._getframe(2)), function)
-    logger.warning(
-        "job %r has process=True, so each run forks this process and shares its database and network connections. That "
-        'can lose committed data, or give a run the answers of another. Use process="spawn" instead',
-        job,
-    )
-    return Forked(function)
+    return Spawned(reference_to(key, function, sys._getframe(2)), function)
 
 
 class Spawned(InChild):
@@ -104,19 +101,6 @@ class Spawned(InChild):
 def _load(reference: Reference, tick: Any) -> Callable[[Any], object]:
     function = reference.load()
     return lambda flag: function(_TickInChild(tick, flag))
-
-
-class Forked(InChild):
-    """Calls ``function`` in a forked copy of this process, so that it needs no pickling and no importable name."""
-
-    def __init__(self, function: Callable[[Any], object]) -> None:
-        self._function = function
-
-    def __call__(self, tick: Any) -> Child:
-        def call(flag: Any) -> object:
-            return self._function(_TickInChild(tick, flag))
-
-        return SupervisedChild(tick.job, lambda one: _outcome_of_call(one, *one.run_function(call, _stopped(tick))))
 
 
 def _outcome_of_call(supervisor: Supervisor, code: int, error: str | None) -> Outcome:

@@ -29,16 +29,10 @@ members: Final[WeakValueDictionary[int, Member]] = WeakValueDictionary()  # this
 routes: Final[Mapping[str, str] | None] = json.loads(os.environ.get(VARIABLE) or "null")
 is_spawned_job: Final = routes is not None
 starting: Final = threading.RLock()  # held while a cluster object starts at its first use
-is_forked_job = False
 worker = 0  # the id of the process that calls the job's function
 is_importing = False  # whether a spawned job is still importing its function
 has_returned = False  # whether that function has ended
 _threads_of_imports: Final[set[threading.Thread]] = set()
-
-
-def is_job() -> bool:
-    """Return whether this process belongs to a run, and so ends with that run."""
-    return is_forked_job or is_spawned_job
 
 
 def obeys_guard() -> bool:

@@ -1,7 +1,7 @@
 """Calls a user's function in a fresh interpreter that ``Supervisor`` has started.
 
 The parent writes a request to a file without a name, because other users can read a command line. The child takes over
-the parent's import path and arguments, sets up Django, and then calls the function as ``forked_call`` does. It exits
+the parent's import path and arguments, sets up Django, and then calls the function as ``function_call`` does. It exits
 normally, so that its threads can finish and its exit handlers can flush their buffers. SIGALRM ends it if they take too
 long, which the supervisor reports.
 """
@@ -26,7 +26,7 @@ from typing import IO, Final, TypeAlias
 from tauraft import errors
 from tauraft.engine import engine
 from tauraft.engine.bridge import SignalState
-from tauraft.engine.processes import child_logs, forked_call, guard, job_process
+from tauraft.engine.processes import child_logs, function_call, guard, job_process
 from tauraft.engine.running_blocks import RunningBlock
 
 Load: TypeAlias = Callable[[], Callable[[SignalState], object]]
@@ -97,7 +97,7 @@ def main(file: IO[bytes], link: int, state: int = -1) -> None:
         with forwarder.lock or nullcontext():  # another thread's record must not land inside the report
             guard.report(link, kind, value)
 
-    def call(flag: forked_call.StopFlag) -> object:
+    def call(flag: function_call.StopFlag) -> object:
         report("importing", True)
         try:
             function = _load(request, forwarder)
@@ -112,7 +112,7 @@ def main(file: IO[bytes], link: int, state: int = -1) -> None:
     watchdog = threading.Timer(EXIT_S, _cut_off, [report])
     watchdog.daemon = True
     atexit.register(_close, watchdog)  # this runs after the exit handlers that the application registers
-    failure = forked_call.call(call, request.stopped, request.library, guard.RunState(state))
+    failure = function_call.call(call, request.stopped, request.library, guard.RunState(state))
     blocks.clear()
     job_process.has_returned = True
     report("result", failure)
@@ -167,7 +167,7 @@ def _load(request: _Request, forwarder: child_logs.Forwarder) -> Callable[[Signa
 class _UntilStopped:
     """Stands in for the run's hold, so that the function's calls to the cluster are refused once it must stop."""
 
-    flag: forked_call.StopFlag
+    flag: function_call.StopFlag
     kind = "job"
 
     def binds(self, caller: object, change: object) -> bool:

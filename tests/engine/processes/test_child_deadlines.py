@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -14,6 +15,7 @@ from tauraft import errors
 from tauraft.engine.bridge import SignalState
 from tauraft.handle import Supervisor
 from tauraft_plugins.cron.fsm import Cron
+from tests import spawned_jobs
 from tests.facade.facades import blocking
 from tests.polling import wait_until
 from tests.processes import is_alive
@@ -55,18 +57,8 @@ def test_nothing_starts_after_the_deadline(tmp_path):
 
 def test_a_function_sees_its_deadline_without_a_signal_and_cleans_up_undisturbed(tmp_path):
     """Covers: SAFETY 101."""
-
-    def function(flag):
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        tenure.move_deadline(PAST)
-        assert flag.is_due()
-        signal.raise_signal(signal.SIGTERM)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-        (tmp_path / "cleaned").touch()
-
-    supervisor, tenure = Supervisor("f", 60), FrozenTenure()
-    supervisor.bind(tenure)
-    assert supervisor.run_function(function, errors.LockLost("stop")) == (0, "LockLost: stop")
+    load = partial(partial, spawned_jobs.clean_up_after_the_deadline, tmp_path / "cleaned")
+    assert Supervisor("f", 60).spawn_function(load, errors.LockLost("stop")) == (0, "LockLost: stop")
     assert (tmp_path / "cleaned").exists()
 
 

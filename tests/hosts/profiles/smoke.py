@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import Literal
 
 import tauraft
 from tauraft.fsm import FSM, Context, Table, applies
@@ -66,7 +67,7 @@ def job(tick: tauraft.Tick) -> None:
     cluster.counter("runs").add(1)
 
 
-def run_job(name: str, process: bool | str) -> None:
+def run_job(name: str, process: Literal["spawn", False]) -> None:
     cluster.cron("@yearly", name=name, process=process)(job)
     cluster.schedules.trigger(name)
     errors = wait_until(

@@ -7,12 +7,11 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import anyio
 import psutil
@@ -22,29 +21,35 @@ from tauraft import errors
 from tauraft.engine.bridge import SignalState
 from tauraft.handle import Signal, Supervisor
 from tauraft_primitives.cron import child
-from tauraft_primitives.cron.child import Child, Forked, Outcome
+from tauraft_primitives.cron.child import Child, Outcome, in_process
+from tests import spawned_jobs as jobs
 from tests.polling import wait_until
 from tests.processes import is_alive
 
 pytestmark = pytest.mark.slow
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")
 
-TICK = SimpleNamespace(job="j", token=7, args={"user": 1}, lost=Signal(SignalState(None)))
+TICK = SimpleNamespace(job="j", scheduled_at=None, token=7, attempt=1, args={"user": 1}, lost=Signal(SignalState(None)))
 PROGRAM = """
-import atexit, logging, os, signal, subprocess, sys, threading, time, types
+import os, signal, sys, time
 from concurrent.futures import ThreadPoolExecutor
-from tauraft.handle import Signal
-from tauraft_primitives.cron.child import Forked
-tick = types.SimpleNamespace(job="j", token=7, lost=Signal(None))
+from tauraft.handle import Supervisor
+from tauraft_primitives.cron.child import SupervisedChild, outcome_of_exit
 pool = ThreadPoolExecutor(8)
-def start(function):
-    return pool.submit(Forked(function)(tick).run)
+def command(script):
+    return SupervisedChild("j", lambda one: outcome_of_exit(one.run_command(["sh", "-c", script], env=os.environ)))
+def start(script):
+    return pool.submit(command(script).run)
 """
 
 
-def run(function: Callable[[Any], object]) -> Outcome:
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(Forked(function)(TICK).run).result()
+def spawned(function: Callable[..., object], *arguments: object) -> Child:
+    """Return a run that calls ``function(*arguments, tick)``."""
+    return in_process("spawn", None, "j", partial(function, *arguments))(TICK)
+
+
+def run(expression: str) -> Outcome:
+    return spawned(jobs.evaluate, expression).run()
 
 
 def run_and_stop(one: Child, ready: Path, stop: Callable[[], object]) -> Outcome:
@@ -64,110 +69,77 @@ def program(text: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
 
 
-def start_daemon() -> int:
-    """Start a process that ignores SIGTERM, has its own session, and whose parent has exited."""
-    script = "trap '' TERM; sleep 60 >&- 2>&- & echo $!"
-    return int(subprocess.run(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True).stdout)
-
-
-async def exit_in_coroutine() -> None:
-    sys.exit(0)
-
-
 @pytest.mark.parametrize("leave", [sys.exit, os._exit])
 def test_exit_code_0_is_no_success_after_a_stop(tmp_path: Path, leave: Callable[[int], None]) -> None:
-    def job(tick: Any) -> None:
-        try:
-            (tmp_path / "ready").write_text("yes")
-            tick.lost.wait(60)
-        finally:
-            leave(0)
-
-    one = Forked(job)(TICK)
+    one = spawned(jobs.exit_when_stopped, tmp_path, leave)
     assert run_and_stop(one, tmp_path / "ready", one.terminate).error is not None
 
 
 def test_an_exit_from_the_functions_own_sigterm_handler_is_a_failure_after_a_sigterm() -> None:
-    outcome = run(lambda tick: (signal.signal(15, lambda *_: sys.exit(0)), signal.raise_signal(15)))
+    outcome = run("signal.signal(15, lambda *_: sys.exit(0)), signal.raise_signal(15)")
     assert outcome.error is not None and outcome.got_sigterm
 
 
-def test_a_closure_runs_in_another_process_with_its_tick(tmp_path: Path) -> None:
-    def job(tick: Any) -> None:
-        tick.check()
-        (tmp_path / "seen").write_text(f"{tick.args} {tick.lost.wait(0.01)} {os.getpid() != parent}")
-
-    parent = os.getpid()
-    assert run(job) == Outcome(None)
-    assert (tmp_path / "seen").read_text() == "{'user': 1} False True"
+def test_a_function_runs_in_another_process_with_its_tick(tmp_path: Path) -> None:
+    assert spawned(jobs.describe_tick, tmp_path / "seen").run() == Outcome(None)
+    seen, _, pid = (tmp_path / "seen").read_text().rpartition(" ")
+    assert seen == "{'user': 1} False" and int(pid) != os.getpid()
 
 
 @pytest.mark.parametrize(
     ("job", "outcome"),
     [
-        (lambda tick: {}["x"], Outcome("KeyError: 'x'")),
-        (lambda tick: sys.exit(2), Outcome("RuntimeError: the function tried to exit by raising SystemExit: 2")),
-        (lambda tick: os._exit(3), Outcome("the process exited with code 3", 3)),
-        (lambda tick: os._exit(0), Outcome(None)),
-        (lambda tick: sys.exit(), Outcome(None)),
-        (lambda tick: exit_in_coroutine(), Outcome(None)),
-        (lambda tick: os.kill(os.getpid(), signal.SIGKILL), Outcome("the process was killed by SIGKILL", 137)),
+        ("{}['x']", Outcome("KeyError: 'x'")),
+        ("sys.exit(2)", Outcome("RuntimeError: the function tried to exit by raising SystemExit: 2")),
+        ("os._exit(3)", Outcome("the process exited with code 3", 3)),
+        ("os._exit(0)", Outcome(None)),
+        ("sys.exit()", Outcome(None)),
+        ("exit_in_coroutine()", Outcome(None)),
+        ("os.kill(os.getpid(), signal.SIGKILL)", Outcome("the process was killed by SIGKILL", 137)),
     ],
 )
-def test_each_kind_of_child_failure_gives_its_error_text_and_exit_code(
-    job: Callable[[Any], object], outcome: Outcome
-) -> None:
+def test_each_kind_of_child_failure_gives_its_error_text_and_exit_code(job: str, outcome: Outcome) -> None:
     found = run(job)
     assert (found.error, found.exit_code) == (outcome.error, outcome.exit_code)
     assert found.output.endswith(str(found.error)) if "Error" in str(found.error) else found.output == ""
 
 
 def test_the_outcome_has_the_traceback() -> None:
-    outcome = run(lambda tick: 1 / 0)
-    assert "1 / 0" in outcome.output and "1 / 0" in outcome.traceback
+    outcome = run("1 / 0")
+    assert "eval(expression)" in outcome.output and "eval(expression)" in outcome.traceback
+
+
+def test_a_killed_run_keeps_the_lines_that_it_has_printed(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    run("print('printed'), os.kill(os.getpid(), signal.SIGKILL)")
+    assert capfd.readouterr().out == "printed\n"
 
 
 def test_a_supervisor_logs_the_traceback_by_default(caplog: pytest.LogCaptureFixture) -> None:
-    Supervisor("job", 1).run_function(lambda flag: 1 / 0, RuntimeError())
-    assert "Traceback" in caplog.text and "1 / 0" in caplog.text
+    Supervisor("job", 1).spawn_function(partial(partial, jobs.evaluate, "1 / 0"), errors.LockLost("stop"))
+    assert "Traceback" in caplog.text and "eval(expression)" in caplog.text
 
 
 @pytest.mark.parametrize("stop", ["terminate", "kill"])
 def test_a_run_that_was_stopped_beforehand_starts_nothing(tmp_path: Path, stop: str) -> None:
-    one = Forked(lambda tick: (tmp_path / "ran").touch())(TICK)
+    one = spawned(jobs.describe_tick, tmp_path / "ran")
     getattr(one, stop)()
     assert one.run() == Outcome("the run was stopped before it began")
     assert not (tmp_path / "ran").exists()
 
 
 def test_terminate_sets_lost_raises_lock_lost_and_fails_the_run(tmp_path: Path) -> None:
-    def job(tick: Any) -> None:
-        try:
-            (tmp_path / "ready").write_text("yes")
-            for _ in range(600):  # a signal that arrives just before a sleep is handled only after it
-                time.sleep(0.1)
-        except errors.LockLost:
-            (tmp_path / "lost").write_text(str(tick.lost.is_set()))
-        with pytest.raises(errors.LockLost):
-            tick.check()
-
-    one = Forked(job)(TICK)
+    one = spawned(jobs.sleep_until_stopped, tmp_path)
     assert str(run_and_stop(one, tmp_path / "ready", one.terminate).error).startswith("LockLost: the run 7")
-    assert (tmp_path / "lost").read_text() == "True"
+    assert (tmp_path / "lost").read_text() == "True" and (tmp_path / "checked").exists()
 
 
 @pytest.mark.parametrize("library", ["asyncio", "trio"])
 def test_a_coroutine_runs_under_the_runners_library_and_is_cancelled(tmp_path: Path, library: str) -> None:
-    async def job(tick: Any) -> None:
-        try:
-            await sys.modules[library].sleep(0.001)
-            (tmp_path / "ready").write_text("yes")
-            await anyio.sleep(60)
-        finally:
-            (tmp_path / "lost").write_text(str(tick.lost.is_set()))
-
     async def main() -> Outcome:
-        one = Forked(job)(TICK)
+        one = spawned(jobs.sleep_until_cancelled, tmp_path, library)
         return await anyio.to_thread.run_sync(run_and_stop, one, tmp_path / "ready", one.terminate)
 
     assert str(anyio.run(main, backend=library).error).startswith("LockLost")
@@ -177,27 +149,15 @@ def test_a_coroutine_runs_under_the_runners_library_and_is_cancelled(tmp_path: P
 @on_linux
 @pytest.mark.parametrize("stop", ["terminate", "kill", "return"])
 def test_no_daemon_outlives_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stop: str) -> None:
-    def job(tick: Any) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        (tmp_path / "pid").write_text(str(start_daemon()))
-        if stop != "return":
-            time.sleep(60)
-
     monkeypatch.setattr(child, "STOP_S", 60 if stop == "kill" else 0.05)
-    one = Forked(job)(TICK)
+    one = spawned(jobs.start_daemon, tmp_path / "pid", 0 if stop == "return" else 60)
     outcome = run_and_stop(one, tmp_path / "pid", getattr(one, stop, lambda: None))
     assert outcome.exit_code == (None if stop == "return" else 137)
     assert not is_alive(int((tmp_path / "pid").read_text()))
 
 
 def test_the_run_is_killed_if_its_guard_is(tmp_path: Path) -> None:
-    def job(tick: Any) -> None:
-        sleeper = subprocess.Popen(["sleep", "60"])
-        (tmp_path / "pid").write_text(str(sleeper.pid))
-        os.kill(os.getppid(), signal.SIGKILL)
-        sleeper.wait()
-
-    assert run(job).exit_code == 137
+    assert spawned(jobs.kill_the_guard, tmp_path / "pid").run().exit_code == 137
     wait_until(lambda: not is_alive(int((tmp_path / "pid").read_text())))
 
 
@@ -208,13 +168,9 @@ def test_all_runs_die_with_a_killed_runner_even_if_another_fork_holds_its_socket
 import ctypes
 sys.executable = {executable!r}
 ready, is_ready = os.pipe()
-def job(tick):
-    subprocess.run(["sh", "-c", "sleep 60 >&- 2>&- & echo $!"], start_new_session=True)
-    print(os.getpid())
-    os.write(is_ready, b".")
-    time.sleep(60)
+os.set_inheritable(is_ready, True)
 for _ in range(4):
-    start(job)
+    start(f"setsid sleep 60 >&- 2>&- & echo $! $$; echo >/dev/fd/{{is_ready}}; exec sleep 60")
 for _ in range(4):
     os.read(ready, 1)
 bystander = ctypes.PyDLL(None).fork()  # Python's fork handlers do not run
@@ -239,36 +195,32 @@ from tauraft.engine import supervisor
 hangs, is_hanging = os.pipe()
 os.register_at_fork(after_in_child=lambda: (os.write(is_hanging, b"."), time.sleep(90)))
 for stop in ("terminate", "kill"):
-    one = Forked(print)(tick)
+    one = command("true")
     outcome = pool.submit(one.run)
     os.read(hangs, 1)
     getattr(one, stop)()
     print(outcome.result().error)
 supervisor.CHECK_GUARD_S = 0.001
-print(start(print).result().error)
+print(start("true").result().error)
 """)
     assert (done.stdout.count("stopped before it began"), done.stdout.count("process hangs")) == (2, 1), done.stderr
 
 
-def test_the_child_repeats_no_output_and_runs_no_handler_of_the_parent() -> None:
+def test_a_forked_guard_repeats_no_output_and_runs_no_handler_of_the_parent() -> None:
     done = program("""
-import logging.handlers
-logging.root.addHandler(logging.handlers.MemoryHandler(100, target=logging.StreamHandler(sys.stdout)))
+import atexit
+sys.executable = "/usr/bin/uwsgi"  # the guard then remains a copy of this process
 atexit.register(print, "atexit")
-signal.signal(signal.SIGUSR1, lambda *_: print("handler"))
+signal.signal(signal.SIGTERM, lambda *_: print("handler", flush=True))
 woken, wake = os.pipe()
 os.set_blocking(wake, False)
 signal.set_wakeup_fd(wake)
 print("before")
-logging.warning("logged-before")
-start(lambda tick: (logging.warning("logged-in-child"), print("child", end=" "))).result()
-print(start(lambda tick: signal.raise_signal(signal.SIGUSR1)).result().error.split()[-1])
-print(start(lambda tick: signal.raise_signal(signal.SIGTERM)).result().error)
+print(start("kill -TERM $PPID").result().error)
 os.write(wake, b"quiet")
 print(os.read(woken, 100).decode())
 """)
-    expected = ["None", "SIGUSR1", "atexit", "before", "child", "logged-before", "logged-in-child", "quiet"]
-    assert (sorted(done.stdout.split()), done.stderr) == (expected, "")
+    assert (done.stdout.split(), done.stderr) == (["before", "None", "quiet", "atexit"], "")
 
 
 @pytest.mark.parametrize("handler", ["signal.SIG_IGN", "reap"])
@@ -280,7 +232,7 @@ def reap(*_):
     except ChildProcessError:
         pass
 signal.signal(signal.SIGCHLD, {handler})
-print(start(lambda tick: os._exit(subprocess.run(["sh", "-c", "exit 3"]).returncode)).result().exit_code)
+print(start("sh -c 'exit 3'; exit $?").result().exit_code)
 """)
     assert done.stdout == "3\n"
     assert set(done.stderr.splitlines()) <= {"reaped 0"}
@@ -321,5 +273,5 @@ def test_a_finished_run_leaves_no_descriptor_thread_or_zombie() -> None:
     before = counts()
     with pytest.raises(FileNotFoundError):
         Supervisor("c", 5).run_command(["/nowhere"], env={}, stdin=b"", on_output=print)
-    assert run(lambda tick: None) == Outcome(None)
+    assert run("None") == Outcome(None)
     assert all(now <= earlier for now, earlier in zip(counts(), before, strict=True))

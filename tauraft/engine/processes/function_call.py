@@ -1,8 +1,7 @@
-"""Calls a user's function in a process that ``Supervisor`` has just forked.
+"""Calls a user's function in the process of a run, once ``spawned_call`` has set that process up.
 
-The process is a copy of the application in which only one thread exists. This module gives it output streams of its
-own, turns the guard's SIGTERM into an exception or a cancellation, and describes how the function ended. Any other SIGTERM
-is only recorded, because the parent decides how long the run may go on (SAFETY 102). ``spawned_call`` uses this too.
+This module turns the guard's SIGTERM into an exception or a cancellation, and describes how the function ended. Any other
+SIGTERM is only recorded, because the parent decides how long the run may go on (SAFETY 102).
 """
 
 from __future__ import annotations
@@ -29,8 +28,6 @@ from tauraft.engine.processes.guard import RunState
 MAX_TRACEBACK_CHARACTERS: Final = 16_000
 POLL_S: Final = 0.02
 
-_inherited: list[object] = []  # the parent's streams, which would write their buffers if they were finalized
-
 
 def async_library_here() -> str:
     """Return "trio" if the caller runs in a trio task, and otherwise "asyncio"."""
@@ -41,7 +38,7 @@ def async_library_here() -> str:
 def call(
     function: Callable[[StopFlag], object], stopped: Exception, library: str, state: RunState
 ) -> tuple[str, str] | None:
-    """Call ``function`` as ``Supervisor.run_function`` describes. All signals must be blocked.
+    """Call ``function`` as ``Supervisor.spawn_function`` describes. All signals must be blocked.
 
     Return None if it succeeds, and otherwise its exception and the traceback as text.
     """
@@ -71,7 +68,8 @@ def call(
             if error.code not in (0, None) or (has_own_handler and state.is_set(RunState.GOT_OUTSIDE_SIGTERM)):
                 raise
 
-    _renew_streams()
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # a run that is killed would lose its buffered output
     failure = None
     try:
         try:
@@ -154,33 +152,6 @@ class StopFlag(SignalState):
         while not self.is_set and (left_s := give_up - time.monotonic()) > 0:
             time.sleep(min(POLL_S, left_s))
         return self.is_set
-
-
-def _renew_streams() -> None:
-    """Replace the standard streams and those of the log handlers with new ones on the same file descriptors.
-
-    An inherited stream may hold output that the parent will also write. It may also be locked for ever, by a thread that
-    was writing at the moment of the fork.
-    """
-    renewed: dict[int, io.TextIOWrapper] = {}
-
-    def renew(owner: object, name: str) -> None:
-        old = getattr(owner, name, None)
-        if isinstance(old, io.TextIOWrapper) and old not in renewed.values():
-            with suppress(OSError, ValueError, AttributeError):  # it is closed, is not a file, or cannot be replaced
-                if id(old) not in renewed and isinstance(getattr(old.buffer, "raw", old.buffer), io.FileIO):
-                    file = io.BufferedWriter(io.FileIO(old.fileno(), "w", closefd=False))
-                    renewed[id(old)] = io.TextIOWrapper(file, old.encoding, old.errors, line_buffering=True)
-                    _inherited.append(old)
-                setattr(owner, name, renewed.get(id(old), old))
-
-    for name in ("stdout", "stderr", "__stdout__", "__stderr__"):
-        renew(sys, name)
-    buffering = getattr(sys.modules.get("logging.handlers"), "BufferingHandler", None)
-    for handler in _log_handlers():
-        renew(handler, "stream")
-        if buffering is not None and isinstance(handler, buffering):
-            handler.buffer.clear()
 
 
 def _log_handlers() -> list[logging.Handler]:
