@@ -175,13 +175,17 @@ class MachineReplica:
         self._listeners.remove(listener)
 
     async def call(self, method: str, arguments: dict[str, Any]) -> Any:
-        member = {"peer_id": "A", "addresses": [], "role": "voter", "host": "h", "is_leader": True}
+        member = {
+            "peer_id": "A", "addresses": [], "role": "voter", "host": "h", "is_leader": True, "label": "",
+            "health": "healthy", "health_reason": "", "is_ready": True, "lag_bytes": 0, "lag_s": 0.0,
+        }  # fmt: skip
         if method == "members":
             return [member]
         return {
             "namespace": self.namespace, "cluster_id": "c", "peer_id": "A", "state": "leader", "term": 1, "leader": member,
             "members": [member], "commit_index": self.applied_index, "applied_index": self.applied_index,
             "revision": self.machine.revision, "holder_pid": 1, "hosts": 1, "disks": 1, "warnings": [],
+            "old_versions_needed_by": {},
         }  # fmt: skip
 
 
