@@ -93,7 +93,7 @@ def test_a_long_wait_for_a_lock_logs_the_hold_off_and_its_remaining_time(host, b
         threads.submit(cluster.lock("ledger").acquire)
         wait_until(lambda: "still waiting for lock" in caplog.text, "the wait is in the log")
     assert re.search(
-        r"still waiting for lock 'ledger': this cluster was restored .* another (5\d\d|600) s", caplog.text
+        r"still waiting for lock 'ledger': this cluster was restored, .* another (5\d\d|600) s", caplog.text
     )
 
 
