@@ -86,6 +86,7 @@ class Situation:
                 load_folder_record=lambda: folder.record,
                 save_folder_record=self.events.append,
                 load_predecessors=lambda: folder.predecessors,
+                load_unchecked=lambda: None,
                 delete_predecessors=lambda: self.events.append("deletes its predecessors"),
                 load_dissolved=tuple,
             ),
