@@ -40,7 +40,7 @@ def on_loopback(address: str) -> str:
 
 @pytest.mark.parametrize("cookie", ["none", "ended"])
 def test_every_page_gives_a_stranger_the_same_answer_without_names(cluster: tauraft.Cluster, cookie: str) -> None:
-    with tauraft.http.serve(cluster, "127.0.0.1:0") as server, cluster.lock("private-lock"):
+    with cluster.lock("private-lock"), tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         stranger = Visitor(server.address, cluster)
         assert "private-lock" in stranger.see("locks") and "private-note" in stranger.see("acme.open")
         stranger.ask("POST", "/console/leave")
