@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import Protocol
 from zlib import crc32
 
-from tauraft.util.system import O_NOFOLLOW, fcntl, set_mode
+from tauraft.util.system import O_NOFOLLOW, fcntl, restrict_to_owner
 
 SECTOR_BYTES = 512
 _ZEROS = bytes(1 << 20)
@@ -184,9 +184,8 @@ def open_private(path: str, flags: int) -> int:
 def make_private(descriptor: int) -> None:
     """Remove the permissions of the group and of other users from an open file, if it is a regular file."""
     with suppress(OSError):  # some volumes, such as FAT and SMB mounts, have fixed modes
-        mode = os.fstat(descriptor).st_mode
-        if stat.S_ISREG(mode) and mode & 0o077:
-            set_mode(descriptor, mode & 0o700)
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            restrict_to_owner(descriptor)
 
 
 class RealFile:

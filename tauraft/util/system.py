@@ -15,7 +15,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -42,7 +42,12 @@ if sys.platform != "win32":
     boottime_ns = partial(time.clock_gettime_ns, BOOT_CLOCK)
     monotonic_ns = time.monotonic_ns
     yield_processor = os.sched_yield
-    set_mode = os.fchmod
+
+    def restrict_to_owner(descriptor: int) -> None:
+        """Remove the permissions of the group and of other users from an open file."""
+        mode = os.fstat(descriptor).st_mode
+        if mode & 0o077:
+            os.fchmod(descriptor, mode & 0o700)
 
     def after_fork(in_child: Callable[[], object]) -> None:
         """Make Python call ``in_child`` in each child that it forks."""
@@ -99,8 +104,47 @@ else:
     boottime_ns = monotonic_ns = partial(time.perf_counter_ns)
     yield_processor = partial(time.sleep, 0)
 
-    def set_mode(descriptor: int, mode: int) -> None:
-        """Do nothing, because a file has no mode. It inherits the access control list of its folder."""
+    # This access control list inherits nothing. It admits the user, the system and the administrators, who can read any
+    # file anyway. It also admits the file's owner, because a file server may know the user under another account.
+    _PRIVATE_ACL: Final = "D:P(A;;FA;;;{user})(A;;FA;;;SY)(A;;FA;;;BA)(A;;FA;;;OW)"
+    _SDDL_REVISION: Final = 1
+    _READ_CONTROL_AND_WRITE_DAC: Final = 0x60000
+    _SHARE_ALL: Final = 7
+    _DACL_SECURITY_INFORMATION: Final = 4
+    _INVALID_HANDLE: Final = -1
+    _PROCESS_TOKEN: Final = -4  # what GetCurrentProcessToken returns
+    _TOKEN_USER: Final = 1
+    _TOKEN_USER_BYTES: Final = 128  # enough for the structure and the longest SID
+
+    def restrict_to_owner(descriptor: int) -> None:
+        """Replace the access control list that an open file has inherited from its folder.
+
+        Raises ``OSError`` if that is forbidden, or the volume has no such lists.
+        """
+        import ctypes
+        import msvcrt
+        from ctypes import byref, c_ulong, c_void_p, c_wchar_p
+
+        def check(has_succeeded: int) -> None:
+            if not has_succeeded:
+                raise ctypes.WinError(ctypes.get_last_error())
+
+        original, process = c_void_p(msvcrt.get_osfhandle(descriptor)), c_void_p(_PROCESS_TOKEN)
+        kernel, security = (ctypes.WinDLL(name, use_last_error=True) for name in ("kernel32", "advapi32"))
+        kernel.ReOpenFile.restype = c_void_p
+        with ExitStack() as stack:
+            token, user, acl = ctypes.create_string_buffer(_TOKEN_USER_BYTES), c_wchar_p(), c_void_p()
+            check(security.GetTokenInformation(process, _TOKEN_USER, token, len(token), byref(c_ulong())))
+            check(security.ConvertSidToStringSidW(c_void_p.from_buffer(token), byref(user)))
+            stack.callback(kernel.LocalFree, user)
+            text = _PRIVATE_ACL.format(user=user.value)
+            check(security.ConvertStringSecurityDescriptorToSecurityDescriptorW(text, _SDDL_REVISION, byref(acl), None))
+            stack.callback(kernel.LocalFree, acl)
+            # A handle that was opened for writing lacks the right to change the list.
+            handle = c_void_p(kernel.ReOpenFile(original, _READ_CONTROL_AND_WRITE_DAC, _SHARE_ALL, 0))
+            check(handle.value != c_void_p(_INVALID_HANDLE).value)
+            stack.callback(kernel.CloseHandle, handle)
+            check(security.SetKernelObjectSecurity(handle, _DACL_SECURITY_INFORMATION, acl))
 
     def after_fork(in_child: Callable[[], object]) -> None:
         """Do nothing, because processes cannot fork."""

@@ -40,6 +40,10 @@ def _not_for_sockets(call: Callable[..., Any]) -> Callable[..., Any]:
     return checked
 
 
+def _no_handle(descriptor: int) -> int:
+    raise OSError("the imitation's files have no access control lists, like those of a FAT volume")
+
+
 def imitate() -> None:
     views: dict[str, Any] = {
         module: SimpleNamespace(
@@ -50,6 +54,7 @@ def imitate() -> None:
     for name in ("read", "write", "close"):
         setattr(views["os"], name, _not_for_sockets(getattr(os, name)))
     views["sys"] = _Sys()
+    views["msvcrt"] = SimpleNamespace(get_osfhandle=_no_handle)
     views["ctypes"] = SimpleNamespace(**{name: value for name, value in vars(ctypes).items() if name != "CDLL"})
     real_import = builtins.__import__
 

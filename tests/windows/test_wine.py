@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import stat
 import subprocess
 from pathlib import Path
 
@@ -78,6 +79,31 @@ assert time.perf_counter_ns() <= boottime_ns() <= time.perf_counter_ns()
 print(time.get_clock_info("perf_counter").implementation)
 """
     assert "QueryPerformanceCounter()" in windows.run("-c", code)
+
+
+def test_keys_and_backups_are_private_in_a_folder_that_is_not(
+    windows: WindowsPython, tmp_path: Path, address: str
+) -> None:
+    """Wine enforces a file's access control list through its mode, in which the group stands for the user's own groups."""
+    code = """
+import sys
+from contextlib import redirect_stdout, suppress
+from tauraft.cli.main import main
+
+def run(line):
+    with suppress(SystemExit):
+        main(["-n", "/raft/test", "--address", sys.argv[1], "--key-file", "key", "--timeout", "60", *line.split()])
+
+for line in ("key new files/key", "backup files/backup", "debug files/debug"):
+    run(line)
+for name, line in (("token", "key token"), ("status", "status")):
+    with open(f"files/{name}", "w") as file, redirect_stdout(file):
+        run(line)
+"""
+    (tmp_path / "files").mkdir()
+    windows.run("-c", code, address)
+    is_readable = {file.name: bool(file.stat().st_mode & stat.S_IROTH) for file in (tmp_path / "files").iterdir()}
+    assert is_readable == {"key": False, "backup": False, "debug": False, "token": False, "status": True}
 
 
 def test_a_client_shares_a_lock_with_linux_through_a_failover(
