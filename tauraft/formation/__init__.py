@@ -15,6 +15,7 @@ from tauraft.formation.genesis import (
     encode_dissolved,
     encode_genesis,
 )
+from tauraft.formation.lineage import began_ns, derived_id, is_derived, is_older_relative
 from tauraft.formation.messages import (
     JoinAccepted,
     JoinRefused,
@@ -31,5 +32,5 @@ __all__ = [
     "AcceptorRecord", "BackupVerdict", "CLUSTER_ID_BYTES", "Dissolved", "Formation", "Formed", "Genesis", "JoinAccepted", "JoinRefused", "JoinRequest",
     "KnownPeer", "MemberAddresses", "NotLeader", "Options", "Outcome", "PeerReport", "Side", "State", "Voter", "decode_acceptor",
     "decode_dissolved", "decode_genesis", "encode_acceptor", "encode_dissolved", "encode_genesis", "formation_namespace",
-    "formation_protocol", "meet",
+    "formation_protocol", "meet", "began_ns", "derived_id", "is_derived", "is_older_relative",
 ]  # fmt: skip

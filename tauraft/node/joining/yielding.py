@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from tauraft.errors import TauraftError
-from tauraft.formation import lineage
+from tauraft.formation import began_ns, is_derived, is_older_relative
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import ProlongHoldOff
 from tauraft.server.replica import Replica, Rival
@@ -26,7 +26,7 @@ class Yielding:
     """Create this before the replica runs. It does nothing unless the cluster's id is a derived one."""
 
     def __init__(self, replica: Replica) -> None:
-        self._replica, self.is_derived = replica, lineage.is_derived(replica.cluster_id)
+        self._replica, self.is_derived = replica, is_derived(replica.cluster_id)
         self._answered_ns: dict[bytes, int] = {}  # when each rival to which this member has yielded last answered
         self._answering: set[bytes] = set()
         self._hold_off_ns = 0  # the longest that this member has seen, which may be the operator's choice
@@ -57,9 +57,9 @@ class Yielding:
             with suppress(TauraftError):  # there is no leader now, and the next answer proposes it again
                 replica.propose_system(ProlongHoldOff(self._hold_off_ns))
 
-    def note_search(self, began_ns: int) -> None:
+    def note_search(self, search_began_ns: int) -> None:
         """Stop yielding to the rivals that had long been silent when a search began, and have not answered it."""
-        since_ns = began_ns - SILENCE_S * SECOND_NS
+        since_ns = search_began_ns - SILENCE_S * SECOND_NS
         self._answering = {rival for rival in self._answering if self._answered_ns[rival] > since_ns}
         self._is_first_search = False
         self._replica.gate.remove(self._why_searching)
@@ -72,8 +72,8 @@ class Yielding:
             return True
         if rival in self._answered_ns and replica.clock_ns() - self._answered_ns[rival] < SETTLED_AFTER_NS:
             return True
-        is_young = replica.clock.wall_ns() - lineage.began_ns(replica.cluster_id) < SETTLED_AFTER_NS
-        if is_young and lineage.is_older_relative(rival, replica.cluster_id):
+        is_young = replica.clock.wall_ns() - began_ns(replica.cluster_id) < SETTLED_AFTER_NS
+        if is_young and is_older_relative(rival, replica.cluster_id):
             return True
         # A member that still replays its log may see a hold-off that ended long ago.
         return replica.is_leader and replica.machine.applied_term == replica.raft.term and self._is_in_first_hold_off
