@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 import tauraft
-from tauraft.cli.commands.debug import Disguise, _collected
+from tauraft.cli.commands.debug import _collected
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -83,7 +83,7 @@ def test_a_stalled_process_is_named_by_itself_by_its_neighbours_and_by_doctor(tm
         assert b"this process was stalled for at least" in child.stdout.readline()
         expected = (silent, "held: this process was stalled", "a stall of about 8 s can cost")
         wait_until(lambda: all(one in str(client.examine().findings) for one in expected), "doctor knows", timeout_s=20)
-        assert "neighbour" not in str(dict(_collected(client, Disguise())))
+        assert "neighbour" not in str(dict(_collected(client)))
 
 
 def test_a_breakpoint_stops_neither_the_engine_nor_its_worker_threads(tmp_path):
