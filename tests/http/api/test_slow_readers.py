@@ -71,7 +71,8 @@ def test_a_stalled_stream_is_closed_to_make_room_for_another_caller(
     with serving(cluster) as api, stalled(api, "/watch/kv?since_revision=1") as stream:
 
         def is_stalled() -> bool:
-            return all(api.send("GET", "/kv/large/0").status == 429 for _ in range(3))
+            # The refusals must outlast an event that is still being sent, because the next one would evict the operator.
+            return all(api.send("GET", "/kv/large/0").status == 429 for _ in range(50))
 
         wait_until(is_stalled, "an event waits for the client")
         monkeypatch.setattr(unsent, "MAX_UNSENT_BYTES", 1)
