@@ -41,13 +41,14 @@ from tauraft.transport.transport import (
     Transport,
     TransportError,
 )
-from tauraft.util.addresses import is_name, plain, split_address
+from tauraft.util.addresses import is_loopback, is_name, plain, split_address
 from tauraft.util.host_faults import is_transient
 from tauraft.util.logs import get_logger
 
 log = get_logger("tauraft.formation")
 
 ROUND_S = 0.05
+RESOLVE_PEERS_S = 3.0
 SLOWEST_ROUND_S = 1.0
 # A Hello costs a few milliseconds of CPU time. In each round, n nodes exchange Hellos in n * n / 2 pairs, possibly all
 # on one machine. Each pair therefore lengthens the round by this much. Otherwise twenty nodes would have no time for
@@ -225,6 +226,18 @@ class Formation:
     def founders_needed(self) -> int:
         """How many members this node's own options ask for in a new cluster. Use it after ``form`` has returned."""
         return steps.founders_needed(replace(self._situation(), peers=()))
+
+    @property
+    def knows_other_hosts(self) -> bool:
+        return self._options.searches_network or self._count_listed() > 1
+
+    async def resolve_peers(self) -> None:
+        """Look up the names in ``peers=``, so that ``founders_needed`` counts their hosts even if no search has run."""
+        for found in self._listed():
+            self._places.add(found.addresses if found.peer_id is None else ())
+        if self._places.has_names:
+            with trio.move_on_after(RESOLVE_PEERS_S):
+                await self._places.look_up_once(self._situation().age_s)
 
     async def invite(self, peer_id: str, addresses: Sequence[str]) -> bool:
         """Tell a node that is searching for a cluster about this one, so that it asks to join.
@@ -942,12 +955,15 @@ class Formation:
             listed=self._count_listed(),
         )
 
+    def _listed(self) -> list[Found]:
+        return [found for one in self._discoverers if one.name == StaticDiscoverer.name for found in one.look()]
+
     def _count_listed(self) -> int:
         """Return how many nodes ``peers=`` names, together with this one. A silent address counts as another node."""
-        listed = [found for one in self._discoverers if one.name == StaticDiscoverer.name for found in one.look()]
+        listed = self._listed()
         nodes = {self._transport.peer_id, *(found.peer_id for found in listed if found.peer_id is not None)}
         addresses = [address for found in listed if found.peer_id is None for address in found.addresses]
         nodes.update(*map(self._places.nodes_at, addresses))
         nodes -= {split_address(address)[0] for address in self._transport.addresses}
         # A name that leads only to this node may be that of a service, whose other hosts have not started yet.
-        return max(len(nodes), 2 if any(map(is_name, addresses)) else 1)
+        return max(len(nodes), 2 if any(is_name(one) and not is_loopback(one) for one in addresses) else 1)

@@ -61,15 +61,19 @@ class Places:
         """Resolve all host names repeatedly, with backoff, until cancelled."""
         pause_s, began_s = LOOK_UP_AGAIN_S, self._age_s()
         while True:
-            async with trio.open_nursery() as tasks:
-                for address in self._named:
-                    if is_name(address):
-                        tasks.start_soon(self._look_up, address, began_s)
+            await self.look_up_once(began_s)
             with trio.move_on_after(pause_s):
                 await self._new_name.wait()
                 pause_s = LOOK_UP_AGAIN_S
             self._new_name = trio.Event()
             pause_s = min(pause_s * 1.2, SLOWEST_LOOK_UP_S)
+
+    async def look_up_once(self, began_s: float) -> None:
+        """Resolve all host names. ``began_s`` is when the search began, so that a brief failure is not logged."""
+        async with trio.open_nursery() as tasks:
+            for address in self._named:
+                if is_name(address):
+                    tasks.start_soon(self._look_up, address, began_s)
 
     async def _look_up(self, address: str, began_s: float) -> None:
         try:

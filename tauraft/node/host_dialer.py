@@ -12,6 +12,7 @@ from tauraft.client.links.connector import LinkFailed, LinkObserver, StreamDiale
 from tauraft.client.links.detour import DetourConfig
 from tauraft.client.links.detour.network import open_detour_transport
 from tauraft.errors import PluginMissing, TauraftError
+from tauraft.node import reach
 from tauraft.node.joining import join_tokens
 from tauraft.protocol import LeaderIs, Link, LinkUser
 from tauraft.storage.data_dir import why_holder_is_silent
@@ -54,13 +55,14 @@ class HostDialer:
         self._refusal: PluginMissing | None = None  # the error that the data directory's holder sent
 
     async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
-        namespace, node = self._namespace, self._namespace.node
+        namespace, node, why_waiting = self._namespace, self._namespace.node, ""
         with trio.move_on_after(DIAL_TIMEOUT_S):
             while namespace.fatal_error is None or namespace.may_relay:
                 changed = namespace.changed
                 if namespace.service is not None:
                     return namespace.service.connect_local(user, presence=node.presence)
-                if not node.is_holder:
+                why_waiting = "" if node.is_holder else reach.why_standby_waits(node.data_dir, namespace.options)
+                if not (node.is_holder or why_waiting):
                     try:
                         return await self._through_socket(user, nursery)
                     except LinkFailed:
@@ -69,7 +71,7 @@ class HostDialer:
                         node.try_lock_now()
                 with trio.move_on_after(LOOK_AGAIN_S):
                     await changed.wait()
-        raise LinkFailed(namespace.unavailable_reason or "the node is starting", namespace.fatal_error)
+        raise LinkFailed(why_waiting or namespace.unavailable_reason or "the node is starting", namespace.fatal_error)
 
     async def _through_socket(self, user: LinkUser, nursery: trio.Nursery) -> Link:
         namespace, node = self._namespace, self._namespace.node

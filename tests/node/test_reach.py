@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import tauraft
 from tauraft.config import NodeOptions, cluster_options
 from tauraft.errors import DataDirectoryError
 from tauraft.node import reach
@@ -80,3 +81,29 @@ def test_remember_only_warns_if_the_disk_is_full(
     with caplog.at_level(logging.WARNING):
         reach.remember(str(tmp_path), options(**OPEN))
     assert "No space left" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("holder", "standby", "waits"),
+    [
+        ({}, {**OPEN, "expect": 3}, True),
+        ({}, {**OPEN, "peers": ["10.0.0.2:4001"]}, True),
+        ({}, {**OPEN, "discovery": ["lan"]}, True),
+        ({}, {**OPEN, "peers": ["10.0.0.2:4001"], "expect": 1}, False),
+        ({}, OPEN, False),
+        ({}, {"expect": 3}, False),
+        (OPEN, {**OPEN, "expect": 3}, False),
+    ],
+)
+def test_a_standby_that_names_other_hosts_waits_for_a_node_that_they_cannot_reach(tmp_path, holder, standby, waits):
+    reach.remember(str(tmp_path), options(**holder))
+    assert bool(reach.why_standby_waits(str(tmp_path), cluster_options("/raft/reach", standby))) == waits
+
+
+@pytest.mark.slow
+def test_a_waiting_standby_names_the_process_that_runs_the_node(tmp_path, monkeypatch):
+    monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
+    with tauraft.Cluster("/raft/reach"):
+        standby = tauraft.Cluster("/raft/reach", **OPEN, expect=3)
+        with pytest.raises(tauraft.NoLeader, match=r"process \d+ runs the node .* listens only on loopback"):
+            standby.start(timeout=6)

@@ -13,7 +13,7 @@ import trio
 from tauraft.core import Member
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import TauraftError
-from tauraft.node.joining.lone_founder import MARK_FILE
+from tauraft.node.joining.lone_founder import MARK_FILE, RIVAL_SILENCE_NS
 from tauraft_primitives.locks.messages import Acquire
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import Known, SimulatedHost, SimulatedHosts, play
@@ -251,3 +251,38 @@ async def test_an_older_cluster_below_its_expect_looks_for_a_rival_before_it_ser
     assert await grants_a_lock(others[0])
     await restart(late)
     assert not await grants_a_lock(late)
+
+
+@pytest.mark.slow
+@pytest.mark.simulation(seed=1, count=3)
+async def test_an_older_cluster_waits_only_for_as_long_as_its_rival_answers(hosts: SimulatedHosts) -> None:
+    production, stray, _ = hosts.by_name.values()
+    for host in (production, stray):
+        await run_alone(host)
+        remove_mark(host)
+    for host in (production, stray):
+        await restart(host, expect=3)
+    await trio.sleep(5)
+    assert not await grants_a_lock(production, 200)
+    await stray.kill()
+    await trio.sleep(RIVAL_SILENCE_NS / 1e9 + 5)
+    assert "heal" not in reason_of(production)
+
+
+@pytest.mark.slow
+@pytest.mark.simulation(seed=1, count=3)
+async def test_a_host_that_ran_with_expect_1_waits_once_it_is_told_of_others(hosts: SimulatedHosts) -> None:
+    founder, *_ = await ran_alone(hosts, expect=1)
+    await restart(founder)
+    assert not await grants_a_lock(founder, 8)
+
+
+@pytest.mark.slow
+@pytest.mark.simulation(seed=1, count=5)
+async def test_a_host_that_ran_alone_counts_the_hosts_behind_a_name(hosts: SimulatedHosts) -> None:
+    founder, *_ = await ran_alone(hosts)
+    hosts.network.names["/dns/app/tcp/1"] = tuple(f"/memory/{name}" for name in hosts.names)
+    founder.discoverers = [StaticDiscoverer(["/dns/app/tcp/1"])]
+    founder.start()
+    assert not await grants_a_lock(founder, 8)
+    assert "only 1 of 3 expected members" in reason_of(founder)

@@ -107,12 +107,13 @@ class FoundingCheck:
         namespace, data_dir, intent = self._namespace, self._node.data_dir, self._intent
         # A disposable replica sets its data aside by itself, and the backup folder then decides what it may found.
         earlier = [] if restores or self._options.disposable else folders_set_aside(data_dir, namespace)
+        is_scratch = intent.chose_data_dir and _is_temporary(data_dir)
         return Evidence(
             namespace,
             data_dir,
             intent,
             set_aside=next((folder for folder in earlier if os.path.exists(os.path.join(folder, MEMBER_FILE))), ""),
-            missed_file=self._missed_file() if intent.is_open else None,
+            missed_file=self._missed_file() if intent.is_open and not is_scratch else None,
             ends_with_pod=self._node.ends_with_pod and not _is_temporary(data_dir),
             has_unreachable_neighbor=any(
                 isinstance(one, LocalHostDiscoverer) and one.has_unreachable_neighbor() for one in self._discoverers

@@ -29,7 +29,7 @@ from tauraft.errors import TauraftError
 from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, PeerReport, Side, State, meet
 from tauraft.node.joining.yielding import Yielding
 from tauraft.protocol.system import Dissolve
-from tauraft.server.replica import Replica, confirm_read
+from tauraft.server.replica import Replica, Rival, confirm_read
 from tauraft.transport.transport import PeerUnreachable, Transport
 from tauraft.util.addresses import is_name, split_address
 from tauraft.util.logs import get_logger
@@ -92,7 +92,8 @@ class ClusterDetector:
             began_ns = self._replica.clock_ns()
             await self.look_around()
             self._yielding.note_search(began_ns)
-            pause_s = FIRST_PAUSE_S if self._yielding.is_watchful else min(pause_s * 1.5, LONGEST_PAUSE_S)
+            is_watchful = self._yielding.is_watchful or bool(self._awaited_rivals())
+            pause_s = FIRST_PAUSE_S if is_watchful else min(pause_s * 1.5, LONGEST_PAUSE_S)
 
     def await_successor(self, cluster_id: bytes) -> None:
         """Leave this cluster for ``cluster_id`` on meeting it, provided that this one has had no leader since this call."""
@@ -129,7 +130,7 @@ class ClusterDetector:
         While there is a leader, this cluster's members are left out.
         """
         peers, nameless = dict(self._others), list[str]()
-        for rival in self._yielding.rivals():  # one lost answer must not end the wait
+        for rival in self._awaited_rivals():  # one lost answer must not end the wait
             peers |= dict(rival.contacts)
         for discoverer in self._discoverers:
             for found in discoverer.look():
@@ -156,6 +157,10 @@ class ClusterDetector:
             {peer_id: addresses for peer_id, addresses in peers.items() if peer_id not in ours},
             [place for place in dict.fromkeys(places) if place not in known and self._owners.get(place) not in ours],
         )
+
+    def _awaited_rivals(self) -> list[Rival]:
+        """Return the rivals whose silence may open this replica's gate."""
+        return self._replica.rivals.known() if self._replica.gate.reason else []
 
     def _members(self) -> set[str]:
         return {member.peer_id for member in self._replica.raft.membership.all_members()}

@@ -20,6 +20,7 @@ import trio
 from tauraft.core import Member
 from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.static import StaticDiscoverer
+from tauraft.limits import SECOND_NS
 from tauraft.server.replica import Gate, Rivals
 from tauraft.server.state_machine import Machine
 from tauraft.storage.file_system import FileSystem, write_checked
@@ -28,6 +29,7 @@ from tauraft.storage.member_record import read_record
 MARK_FILE: Final = "founded-alone"
 GROWN: Final = 3  # a cluster that expects nobody has grown once it has this many members
 FIRST_LOOK_S: Final = 5.0
+RIVAL_SILENCE_NS: Final = 30 * SECOND_NS  # a rival that has not answered for this long counts as stopped
 DISCOVERY_S: Final = 2.5  # enough for multicast DNS
 
 
@@ -35,7 +37,8 @@ class Mark:
     """The file that says that this node founded its cluster alone, and that the cluster has not grown since.
 
     It holds the number of members that the user has settled for, or 0 if the node was told of no other hosts. A start
-    without ``expect`` waits for no more than that number, so dropping ``expect=1`` later does not close the cluster.
+    without ``expect`` waits for no more than that number. A node that had ``expect=1`` beside its ``peers`` can therefore
+    drop that option later, but one that gets its first ``peers`` then waits for them.
     """
 
     def __init__(self, files: FileSystem, folder: str, cluster_id: bytes) -> None:
@@ -62,11 +65,12 @@ class LoneFounder:
     """Keeps ``gate`` closed on ``me``, which founded its cluster alone. Create it before the replica runs.
 
     ``needed`` is the number of members that this node's options ask for. ``is_explicit`` says whether the user chose
-    it, rather than a default. ``host`` names this node in the reason, which the other members repeat.
+    it, rather than a default, and ``knows_others`` whether the options name other hosts. ``host`` names this node in the reason, which the other members repeat.
     """
 
     def __init__(
-        self, me: Member, host: str, mark: Mark, gate: Gate, machine: Machine, rivals: Rivals, *, needed: int, is_explicit: bool
+        self, me: Member, host: str, mark: Mark, gate: Gate, machine: Machine, rivals: Rivals,
+        *, needed: int, is_explicit: bool, knows_others: bool,
     ) -> None:  # fmt: skip
         self._me, self._host, self._mark = me, host, mark
         self._gate, self._machine, self._rivals = gate, machine, rivals
@@ -75,7 +79,7 @@ class LoneFounder:
         # The cluster waits for this many members even if it knows of no rival.
         self._required = 1 if settled is None else needed if is_explicit else min(needed, settled or needed)
         self._is_looking = self._required < needed
-        if is_explicit and settled not in (None, now_settled := int(needed == 1)):
+        if is_explicit and settled not in (None, now_settled := int(needed == 1 and knows_others)):
             with suppress(OSError):  # a full disk must not prevent the start
                 mark.save(now_settled)
         if self._needed > 1:
@@ -111,11 +115,12 @@ class LoneFounder:
                 self._mark.delete()
             return ""
         cause = f"{self._host} began this cluster alone, and it has only {count} of {self._needed} expected members"
-        if rivals := self._rivals.known():
+        if rivals := self._rivals.known(within_ns=RIVAL_SILENCE_NS):
             others = ", ".join(rival.cluster_id.hex() for rival in rivals)
             return (
                 f"{cause}. Another cluster of this name has data too ({others}). Keep one of them with `tauraft heal "
-                "--keep ID`; `tauraft status` shows the ids. If the other is gone for good, restart this cluster's founder"
+                "--keep ID`; `tauraft status` shows the ids. If you stop the other cluster instead, this one "
+                f"serves again after {RIVAL_SILENCE_NS // SECOND_NS} s"
             )
         if count < self._required:
             return f"{cause}. Start the other nodes. To serve without them, restart the founder with expect=1"

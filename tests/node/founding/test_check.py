@@ -285,3 +285,12 @@ def test_data_that_was_set_aside_can_be_put_back_after_a_refusal(host: Host, set
 def test_an_empty_backup_folder_does_not_excuse_data_that_was_set_aside(host: Host, set_aside: Path) -> None:
     (host.root / "backups").mkdir()
     assert str(set_aside) in host.refusal(data_dir="node", expect=1, backup_url=host.root / "backups")
+
+
+def test_a_script_with_a_temporary_directory_ignores_a_settings_file_above_it(host: Host) -> None:
+    host.enter("project")
+    Path("tauraft.toml").write_text("expect = 3\n")
+    host.enter("project/scripts")
+    with tempfile.TemporaryDirectory() as directory:
+        assert host.run(data_dir=directory) == 1
+    assert "sets expect" in host.refusal(data_dir=host.root / "lasting")

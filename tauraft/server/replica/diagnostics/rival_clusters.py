@@ -1,6 +1,6 @@
 """Remembers other clusters that have data under the same namespace (a split brain), to show them in the status.
 
-A rival cluster is forgotten if it is not seen for ``KEPT_S``. ``node.joining.cluster_detector`` finds rivals, and
+A rival cluster is forgotten if it is not seen for ``KEPT_NS``. ``node.joining.cluster_detector`` finds rivals, and
 ``Administration`` (`tauraft heal`) resolves the split.
 """
 
@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
+from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
 from tauraft.util.addresses import Contacts
 
 MOST: Final = 8
-KEPT_S: Final = 600
+KEPT_NS: Final = 600 * SECOND_NS
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +59,11 @@ class Rivals:
             if all(peer_id in peer_ids for peer_id, _ in rival.contacts):
                 del self._met[rival.cluster_id]
 
-    def known(self) -> list[Rival]:
-        since_ns = self._clock_ns() - KEPT_S * 10**9
-        self._met = {cluster_id: met for cluster_id, met in self._met.items() if met.seen_ns >= since_ns}
-        return [met for _, met in sorted(self._met.items())]
+    def known(self, *, within_ns: int = KEPT_NS) -> list[Rival]:
+        """Return the rivals that were last seen at most ``within_ns`` ago."""
+        now_ns = self._clock_ns()
+        self._met = {cluster_id: met for cluster_id, met in self._met.items() if now_ns - met.seen_ns <= KEPT_NS}
+        return [met for _, met in sorted(self._met.items()) if now_ns - met.seen_ns <= within_ns]
 
     def texts(self) -> list[str]:
         return [self._text(rival.cluster_id) for rival in self.known()]
