@@ -81,7 +81,7 @@ def _kind_of(algorithm: str) -> str:
 def _refusal(host: str, port: int, key: HostKey, known: KnownKeys) -> str:
     name = entry_name(host, port)
     start = f"no login was sent to {name}, because its {key.kind} host key {key.fingerprint}"
-    add = f"`ssh-keyscan -p {port} {host} >> {USER_FILE}`"
+    add = f"`mkdir -p ~/.ssh && ssh-keyscan -p {port} {host} >> {USER_FILE}`"
     if key in known.revoked:
         return f"{start} is revoked in known_hosts; the server needs a new key"
     if known.listed:

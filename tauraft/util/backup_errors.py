@@ -37,7 +37,10 @@ def advice_for(error: Exception) -> str:
     if isinstance(error, TypeError) and "SSHClientConnectionOptions" in text:
         return "; the package sshfs has taken over this scheme, and lacks that option, so replace it with paramiko"
     if "Host key is not trusted" in text:  # from asyncssh, which sshfs uses
-        return "; if the server's key is right, add it with `ssh-keyscan -p PORT HOST >> ~/.ssh/known_hosts`"
+        return (
+            "; if the server's key is right, add it with "
+            "`mkdir -p ~/.ssh && ssh-keyscan -p PORT HOST >> ~/.ssh/known_hosts`"
+        )
     if "Host key is revoked" in text:
         return "; known_hosts revokes the server's key, so the server needs a new one"
     # tauraft does not turn the checksums off itself, because a bucket with Object Lock requires them.

@@ -18,6 +18,7 @@ from tauraft.util.logs import get_logger
 from tauraft.util.user_input import clean
 
 _COMMENT: Final = re.compile(r"(?:^|\s+)#")
+_LOCAL_SCHEME: Final = re.compile("^(file|local)://")
 _log: Final = get_logger("tauraft.config")
 
 
@@ -39,7 +40,9 @@ def refuse_comment(text: str, option: str, *, is_place: bool, environment: Mappi
     # The value is not quoted, because it may have a secret.
     message = f'{variable} seems to have a comment, which begins with "#"; move the comment to its own line'
     if is_place:
-        message += '. If the "#" belongs to the name, or data is already stored under it, put the value in quotes'
+        message += f'. If the "#" belongs to the name, or data is already stored under it, {_quoting_advice(variable)}'
+        if "://" not in _LOCAL_SCHEME.sub("", value):
+            message += ", or create the directory or file that has it in its name"
     raise InvalidOption(message, option=option)
 
 
@@ -48,13 +51,20 @@ def without_comment(text: str) -> str:
     return clean(text if _is_quoted(text) else re.sub(r"(?:^|\s)#(?:\s.*)?$", "", text, flags=re.DOTALL))
 
 
+def _quoting_advice(variable: str) -> str:
+    return (
+        f"put quotes inside the value (a shell, Compose and systemd remove the outer pair, so they need two, as in "
+        f"{variable}='\"...\"')"
+    )
+
+
 def _is_quoted(text: str) -> bool:
     return text.lstrip().startswith(('"', "'")) and clean(text)[:1] != text.lstrip()[:1]
 
 
 def _names_existing_path(variable: str, value: str) -> bool:
     """Return whether the part of a path that has the "#" exists, and warn if its name looks like an accident."""
-    path = os.path.expanduser(re.sub("^(file|local)://", "", value))
+    path = os.path.expanduser(_LOCAL_SCHEME.sub("", value))
     comment = _COMMENT.search(path)
     assert comment is not None
     before, name_end = path[: comment.start()], re.split(r"[/\\]", path[comment.end() :])[0]
@@ -70,7 +80,8 @@ def _warn_of_comment(variable: str, path: str) -> None:
     _log.warning(
         "%s seems to have a comment, but %r exists, so tauraft keeps using it. It may be outside your volume. Stop "
         "this node and move the contents to the intended place before you remove the comment, or the node will begin "
-        "without them. If the name is intended, put the value in quotes",
+        "without them. If the name is intended, %s",
         variable,
         path,
+        _quoting_advice(variable),
     )

@@ -235,7 +235,8 @@ def test_an_sftp_server_that_ssh_refuses_gets_no_login(store, sftp_sources, line
 
 def test_the_command_in_the_refusal_of_an_unknown_sftp_server_adds_it(store, sftp_sources):
     store.known_hosts.unlink()
-    command = re.findall("`(ssh-keyscan .*?)`", store.error_of(MANUAL))[-1]
+    store.known_hosts.parent.rmdir()
+    command = re.findall("`([^`]*ssh-keyscan -p .*?)`", store.error_of(MANUAL))[-1]
     store.run(command.replace("PORT HOST", f"{store.port} 127.0.0.1"))
     for source in sftp_sources:
         assert not store.error_of(source)

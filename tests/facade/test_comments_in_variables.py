@@ -1,6 +1,8 @@
 """A comment that an environment file leaves in a variable never moves data, and never hides the data that is there."""
 
 import os
+import re
+import shlex
 from contextlib import suppress
 from dataclasses import fields
 
@@ -46,11 +48,23 @@ def test_no_option_keeps_a_comment(option, monkeypatch):
 
 def test_a_url_with_a_comment_is_refused_without_being_repeated(monkeypatch):
     monkeypatch.setenv("TAURAFT_BACKUP_URL", "ftp://me:hunter2@nas/backups  # production")
-    with pytest.raises(tauraft.InvalidOption, match="put the value in quotes") as refused:
+    with pytest.raises(tauraft.InvalidOption, match="put quotes inside the value") as refused:
         options()
-    assert "hunter2" not in str(refused.value)
+    assert "hunter2" not in str(refused.value) and "create the directory" not in str(refused.value)
     monkeypatch.setenv("TAURAFT_BACKUP_URL", '"ftp://nas/backups  # production"')
     assert options().backup_url == "ftp://nas/backups  # production"
+
+
+def test_both_ways_to_keep_a_hash_sign_work_in_a_shell(tmp_path, monkeypatch):
+    monkeypatch.setenv("TAURAFT_DATA_DIR", path := str(tmp_path / "build #17" / "data"))
+    with pytest.raises(tauraft.InvalidOption, match="create the directory") as refused:
+        options()
+    (example,) = re.findall("as in (TAURAFT_DATA_DIR=.*')", str(refused.value))
+    monkeypatch.setenv(*shlex.split(example.replace("...", path))[0].split("=", 1))
+    assert options().data_dir == path
+    monkeypatch.setenv("TAURAFT_DATA_DIR", path)
+    (tmp_path / "build #17").mkdir()
+    assert options().data_dir == path
 
 
 @pytest.mark.parametrize("variable", ["TAURAFT_STATE_DIR", "XDG_STATE_HOME", "HOME"])

@@ -123,7 +123,7 @@ def test_an_unknown_sftp_server_is_refused_until_it_is_added(tmp_path: Path, por
     known_hosts.rename(tmp_path / "later")
     with serving("sftp", tmp_path, port) as url:
         storage = FsspecStorage(url, "/raft/a")
-        with pytest.raises(StorageProblem, match=f"`ssh-keyscan -p {port} 127.0.0.1 >> ~/.ssh/known_hosts`"):
+        with pytest.raises(StorageProblem, match=f"&& ssh-keyscan -p {port} 127.0.0.1 >> ~/.ssh/known_hosts`"):
             trio.run(storage.list)
         (tmp_path / "later").rename(known_hosts)
         assert trio.run(storage.list) == {}
