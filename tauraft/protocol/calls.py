@@ -143,7 +143,7 @@ CALLS: Final[Mapping[str, CallRule]] = {
         is_alike_everywhere=True,
         takes={"process": str, "kind": str, "text": str, "remedy": str, "age_ns": int},
     ),
-    "heal": CallRule(Access.OPERATOR),
+    "heal": CallRule(Access.OPERATOR, takes={"hold_off_s": int | float | None}),
     "keep": CallRule(Access.OPERATOR),
     "recover": CallRule(
         Access.OPERATOR,

@@ -365,6 +365,9 @@ class MemoryTransport:
         candidates = list(addresses)
         if peer_id is not None:
             candidates += self.known_addresses(peer_id)
+        if not candidates and peer_id and any(channel.has_heard(peer_id) for channel in self._channels.values()):
+            sender = self._network.node(peer_id)  # a real transport would use the connection that the peer has opened
+            candidates += sender.addresses if sender else ()
         if not candidates:
             raise PeerUnreachable(f"no address of {peer_id} is known; pass one of its addresses")
         failures: list[PeerUnreachable] = []
@@ -622,6 +625,9 @@ class MemoryChannel:
         if self._is_open and (peer_id in self._members or peer_id in self._heard):
             self._heard.pop(peer_id, None)
             self._sink.peer_closed(peer_id)
+
+    def has_heard(self, peer_id: str) -> bool:
+        return peer_id in self._heard
 
     def _knows(self, peer_id: str) -> bool:
         return peer_id in self._members or peer_id in self._heard or bool(self._node.known_addresses(peer_id))

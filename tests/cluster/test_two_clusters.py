@@ -83,10 +83,12 @@ def test_a_split_brain_is_reported_once_and_heal_keeps_the_chosen_cluster(proces
     assert doctor.returncode == 1 and any("SplitBrain" in text for text in urgent)
 
     told = tauraft(processes, "heal", "--keep", keep[:8], "--import-missing-keys", directory="d1")
-    assert told == {"kept": keep, "dissolved": [gone], "imported": 1}
+    assert told.pop("hold_off_s") > 0 and told == {"kept": keep, "dissolved": [gone], "imported": 1}
     assert one.errors.count("SplitBrain") == 1
     assert one.ask("{e.key: e.value.decode() for e in cluster.kv.items()}") == {"one": "1", "other": "1", "both": "one"}
-    assert one.ask("cluster.lock('nightly').acquire(timeout=25).token") > token  # after the hold-off
+    assert tauraft(processes, "heal", "--keep", keep, "--hold-off", "1", directory="d0")["hold_off_s"] <= 1
+    assert one.ask("cluster.heal(hold_off=0)")["hold_off_s"] == 0
+    assert one.ask("cluster.lock('nightly').acquire(timeout=25).token") > token
     assert one.ask("cluster.ids('orders').next()") > issued
     wait_until(lambda: other.ask("kept['hold'].lost.is_set()"), "its holder is told")
     assert other.ask("cluster.kv.get('both').value.decode()") == "one", "its program goes on, in the kept cluster"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import tempfile
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
 
 from tauraft.client.session import State
 from tauraft.core import Member
-from tauraft.errors import TauraftError
+from tauraft.errors import InvalidArgument, Refused, TauraftError
 from tauraft.formation import Genesis, Voter, lineage
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.node import directory_swap, new_cluster
@@ -43,9 +44,9 @@ def replica_of(host: SimulatedHost) -> Replica:
     return host.namespace.replica
 
 
-async def heal(host: SimulatedHost, keep: SimulatedHost) -> None:
+async def heal(host: SimulatedHost, keep: SimulatedHost, **arguments: Any) -> Any:
     assert host.namespace is not None and host.namespace.administration is not None
-    await host.namespace.administration.call("heal", {"keep": replica_of(keep).cluster_id.hex()})
+    return await host.namespace.administration.call("heal", {"keep": replica_of(keep).cluster_id.hex(), **arguments})
 
 
 async def back_up(host: SimulatedHost) -> Backup:
@@ -218,6 +219,36 @@ async def test_a_survivor_without_a_leader_does_not_delay_the_recovery(hosts: Si
     await hosts.until(lambda: contender.holds, 17)
 
 
+async def recover_a_member_of_a_healthy_cluster(hosts: SimulatedHosts) -> list[SimulatedHost]:
+    """Return the hosts, of which the first has just begun a cluster of its own, and has nobody to ask."""
+    recovered, *others = hosts.by_name.values()
+    await hosts.formed_apart(hosts.names)
+    await hosts.until(lambda: len(recovered.voters) == 3)
+    backup = await back_up(recovered)
+    await recovered.kill()
+    await trio.sleep(300)  # the others now search only once a minute
+    recovered.discoverers = []
+    await restore(recovered, backup)
+    return [recovered, *others]
+
+
+@pytest.mark.simulation(seed=1, count=3)
+async def test_a_recovered_host_without_peers_meets_its_old_cluster_before_it_grants(hosts: SimulatedHosts) -> None:
+    recovered, *_ = await recover_a_member_of_a_healthy_cluster(hosts)
+    await never(hosts, [Contender(recovered)], 1)
+
+
+@pytest.mark.simulation(seed=1, count=3)
+async def test_the_old_leader_reports_a_recovered_member_as_a_rival_and_a_follower_can_heal(
+    hosts: SimulatedHosts,
+) -> None:
+    _, *others = await recover_a_member_of_a_healthy_cluster(hosts)
+    follower, leader = sorted(others, key=lambda host: replica_of(host).is_leader)
+    await hosts.until(lambda: leader.rivals == 1, 10)
+    assert (await heal(follower, follower))["dissolved"]
+    await hosts.until(lambda: len(hosts.clusters()) == 1 and not any(host.rivals for host in others), 30)
+
+
 @pytest.mark.simulation(seed=1, count=3)
 async def test_a_restored_production_keeps_serving_beside_a_stray_cluster_and_a_drill(hosts: SimulatedHosts) -> None:
     backup, (production, stray, drill) = await lost_cluster(hosts), hosts.by_name.values()
@@ -251,6 +282,93 @@ async def test_heal_grants_no_lock_on_which_a_program_of_the_discarded_cluster_m
     await never(hosts, [contender], 1, 10)  # the TTL of a session whose program has not heard of the heal
     await hosts.until(lambda: contender.holds, 3)
     assert holders[0].holds
+
+
+async def split_brain(hosts: SimulatedHosts) -> list[SimulatedHost]:
+    """Return two hosts whose clusters have data and have met."""
+    await hosts.formed_apart(["n0"], ["n1"])
+    both = list(hosts.by_name.values())
+    for host in both:
+        await host.write("data")
+    hosts.network.heal()
+    await hosts.until(lambda: all(host.rivals for host in both))
+    return both
+
+
+@pytest.mark.parametrize(("asked", "hold_off_s"), [("n0", 0), ("n0", 30), ("n1", 3)])
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_holds_off_for_the_time_that_the_operator_chooses(
+    hosts: SimulatedHosts, asked: str, hold_off_s: int
+) -> None:
+    kept, _ = await split_brain(hosts)
+    assert (await heal(hosts.by_name[asked], kept, hold_off_s=hold_off_s))["hold_off_s"] == hold_off_s
+    contender = Contender(kept)
+    await never(hosts, [contender], 1, max(0, hold_off_s - 1))
+    await hosts.until(lambda: contender.holds, 2)
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_a_second_heal_shortens_the_hold_off_only_if_it_is_asked_to(hosts: SimulatedHosts) -> None:
+    kept, discarded = await split_brain(hosts)
+    await heal(discarded, kept, hold_off_s=3600)
+    contender = Contender(kept)
+    await hosts.until(lambda: hosts.clusters() == {kept.cluster_id})
+    assert (await heal(discarded, kept))["hold_off_s"] > 3500 and not contender.holds
+    assert (await heal(discarded, kept, hold_off_s=0))["hold_off_s"] == 0
+    await hosts.until(lambda: contender.holds, 1)
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_keeps_a_longer_hold_off_while_it_dissolves_a_cluster(hosts: SimulatedHosts) -> None:
+    backup, (restored, stray) = await lost_cluster(hosts), hosts.by_name.values()
+    await found_alone(stray)
+    await stray.write("stray")
+    hosts.network.heal()
+    await restore(restored, backup, hold_off_s=100)
+    assert (await heal(restored, restored, hold_off_s=0))["hold_off_s"] > 90
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_refuses_an_impossible_hold_off_before_it_dissolves_anything(hosts: SimulatedHosts) -> None:
+    kept, discarded = await split_brain(hosts)
+    for seconds in (-1, 3601, float("nan")):
+        with pytest.raises(InvalidArgument, match="between 0 and 3600"):
+            await heal(discarded, kept, hold_off_s=seconds)
+    assert replica_of(discarded).machine.ending is None
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_says_that_it_cannot_begin_a_hold_off_at_level_7(hosts: SimulatedHosts) -> None:
+    hosts.by_name["n0"].options["max_level"] = 7
+    kept, _ = await split_brain(hosts)
+    assert "below level 8" in (await heal(kept, kept, hold_off_s=30))["warnings"][0]
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_refuses_to_shorten_a_hold_off_at_level_7(hosts: SimulatedHosts) -> None:
+    host = hosts.by_name["n0"]
+    host.options["max_level"] = 7
+    await restore(host, await lost_cluster(hosts))
+    with pytest.raises(Refused, match="below level 8"):
+        await heal(host, host, hold_off_s=0)
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_a_copy_at_level_7_acknowledges_no_write_beside_its_original_after_a_restart(
+    hosts: SimulatedHosts,
+) -> None:
+    original, copy = hosts.by_name.values()
+    original.options["max_level"] = copy.options["max_level"] = 7
+    await found_alone(original)
+    hosts.network.heal()
+    await restore(copy, await back_up(original))
+    await trio.sleep(30)
+    await copy.kill()
+    copy.start()
+    await hosts.until(lambda: copy.session is not None)
+    with trio.move_on_after(20):
+        await copy.write("late")
+    assert not copy.acknowledged
 
 
 @pytest.mark.simulation(seed=1, count=2)

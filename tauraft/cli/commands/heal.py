@@ -10,7 +10,8 @@ import click
 
 from tauraft.cli import Target, pass_target
 from tauraft.cli.commands.recovery import keep_ids_option
-from tauraft.cli.target import data_directory_of
+from tauraft.cli.target import Seconds, data_directory_of
+from tauraft.limits import MAX_SESSION_TTL_S
 from tauraft.util import system
 
 LOOK_AGAIN_S = 0.2
@@ -21,8 +22,17 @@ PAGE = 500
 @click.option("--keep", default="", metavar="ID", help="The id of the cluster to keep, or a prefix of it.")
 @click.option("--import-missing-keys", is_flag=True, help="Add the keys that only the discarded cluster had.")
 @keep_ids_option
+@click.option(
+    "--hold-off",
+    "hold_off_s",
+    type=Seconds(0, MAX_SESSION_TTL_S),
+    metavar="SECONDS",
+    help="Grant no new lock for this long, because programs may still rely on locks of the discarded cluster. The default "
+    "is its longest session TTL, plus 1 s. If no cluster is left to discard, this shortens the running hold-off. Pass 0 "
+    "only if all those programs have lost their sessions.",
+)
 @pass_target
-def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -> None:
+def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool, hold_off_s: float | None) -> None:
     """Resolve a split brain, in which two clusters with the same name both have data. Keep the cluster with this ID.
 
     `tauraft status` shows both ids. The other cluster stops accepting writes, and its nodes join the one you kept. Its
@@ -38,16 +48,24 @@ def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -
     # The default namespace comes from a folder of the data directory, which healing renames.
     target = replace(target, namespace=target.required_namespace())
     told: dict[str, Any] = {}
-    if keep or not import_missing_keys:
+    if keep or hold_off_s is not None or not import_missing_keys:
         # The cluster may open no session until it is healed.
         with target.client(stale=True, connect_s=target.timeout) as client:
-            told = dict(client.heal(keep, keep_ids=keep_ids))
+            told = dict(client.heal(keep, keep_ids=keep_ids, hold_off=hold_off_s))
     lines = [
         f"cluster {gone} is dissolved, and its nodes are joining {told['kept']}" for gone in told.get("dissolved", ())
     ]
     lines += [f"warning: {warning}" for warning in told.get("warnings", ())]
     if told and not lines:
-        lines.append(f"nothing had to be done: {told['kept']} is the only cluster with data that this node knows")
+        alone = f"{told['kept']} is the only cluster with data that this node knows"
+        lines.append(f"nothing had to be done: {alone}" if hold_off_s is None else alone)
+    if told.get("hold_off_s"):
+        lines.append(
+            f"it grants no new lock for {told['hold_off_s']} s, because programs may still rely on those of another "
+            f"cluster; if they have ended, shorten the wait with `tauraft heal --keep {told['kept'][:8]} --hold-off 0`"
+        )
+    elif hold_off_s is not None:
+        lines.append("it is in no hold-off")
     if import_missing_keys:
         told["imported"] = _import_missing_keys(target, told.get("kept", ""))
         lines.append(f"{told['imported']} keys were added that only the dissolved cluster had")

@@ -2,7 +2,8 @@
 
 Every member repeatedly contacts the discovered nodes that are not in its cluster (docs/internals/forming.md). A member
 without a leader also contacts unknown peers that send it Raft messages. They may be new members, because the whole
-membership may have been replaced during a partition.
+membership may have been replaced during a partition. So does a member of a restored or recovered cluster. It may have kept
+its peer id, and the old cluster's leader then still sends it heartbeats (SAFETY 111).
 
 The detector acts on what it learns in five ways:
 
@@ -27,6 +28,7 @@ import trio
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import TauraftError
 from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, PeerReport, Side, State, meet
+from tauraft.limits import SECOND_NS
 from tauraft.node.joining.yielding import Yielding
 from tauraft.protocol.system import Dissolve
 from tauraft.server.replica import Replica, Rival, confirm_read
@@ -38,6 +40,7 @@ from tauraft.util.recent_map import RecentMap
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 60.0  # a node may have a thousand namespaces that each poll a dead address
 FIRST_SEARCH_S: Final = 5.0  # how long a restored cluster may keep its clients waiting for peers that do not answer
+SENDER_KEPT_NS: Final = 15 * SECOND_NS  # longer than the pause between an idle leader's heartbeats
 AT_ONCE: Final = 4
 MOST_OTHERS: Final = 32
 # A node that follows a recovery records this id in place of its old cluster's. Nodes pass their records on, and the old
@@ -72,6 +75,7 @@ class ClusterDetector:
         # The addresses of this cluster's members that were met while there was no leader, by peer id.
         self.unknown_members: dict[str, tuple[str, ...]] = {}
         self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
+        self._senders_ns: dict[str, int] = RecentMap()  # when each peer that is not a member last sent a Raft message
         self._successors: dict[bytes, int] = {}  # the number of leader changes when each id was announced
         self._yielding = Yielding(replica)
         formation.met_another = self._was_greeted
@@ -101,9 +105,12 @@ class ClusterDetector:
             self._successors[cluster_id] = self._replica.leader_changes
             self._news.set()
 
-    async def look_around(self) -> None:
-        """Ask every known peer and address which cluster it belongs to, and wait for the answers."""
-        peers, places = await self._found()
+    async def look_around(self, *, asks_members: bool = False) -> None:
+        """Ask every known peer and address which cluster it belongs to, and wait for the answers.
+
+        With ``asks_members``, ask this cluster's members too, because one of them may have been recovered.
+        """
+        peers, places = await self._found(asks_members)
         limit = trio.CapacityLimiter(AT_ONCE)
 
         async def greet(peer_id: str | None, addresses: tuple[str, ...]) -> None:
@@ -124,10 +131,10 @@ class ClusterDetector:
             for place in places:
                 nursery.start_soon(greet, None, (place,))
 
-    async def _found(self) -> tuple[dict[str, tuple[str, ...]], list[str]]:
+    async def _found(self, asks_members: bool) -> tuple[dict[str, tuple[str, ...]], list[str]]:
         """Return where to look for other clusters, as ``(addresses by peer id, addresses without a peer id)``.
 
-        While there is a leader, this cluster's members are left out.
+        While there is a leader, this cluster's members are left out, unless they have answered for another cluster.
         """
         peers, nameless = dict(self._others), list[str]()
         for rival in self._awaited_rivals():  # one lost answer must not end the wait
@@ -139,8 +146,14 @@ class ClusterDetector:
                 else:
                     nameless += found.addresses
         replica, ours = self._replica, {self._replica.peer_id}
+        for peer_id, sent_ns in self._senders_ns.items():
+            if replica.clock_ns() - sent_ns < SENDER_KEPT_NS and peer_id not in self._members():
+                peers.setdefault(peer_id, self._transport.known_addresses(peer_id))
         if replica.raft.leader is not None:
-            ours |= self._members()
+            if asks_members:
+                peers = {peer_id: replica.addresses_of(peer_id) for peer_id in self._members()} | peers
+            else:
+                ours |= self._members() - self._others.keys()
             self.unknown_members.clear()
             self._unknown_members.clear()
         else:  # contact the members too, because they may have left this cluster
@@ -166,6 +179,11 @@ class ClusterDetector:
         return {member.peer_id for member in self._replica.raft.membership.all_members()}
 
     def _heard_unknown_member(self, peer_id: str) -> None:
+        if self._yielding.is_derived:
+            now_ns, before_ns = self._replica.clock_ns(), self._senders_ns.get(peer_id)
+            self._senders_ns[peer_id] = now_ns
+            if before_ns is None or now_ns - before_ns >= SENDER_KEPT_NS:
+                self._news.set()
         if (
             self._replica.raft.leader is None
             and peer_id not in self._unknown_members

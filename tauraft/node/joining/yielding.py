@@ -72,11 +72,14 @@ class Yielding:
             return True
         if rival in self._answered_ns and replica.clock_ns() - self._answered_ns[rival] < SETTLED_AFTER_NS:
             return True
-        is_young = replica.clock.wall_ns() - began_ns(replica.cluster_id) < SETTLED_AFTER_NS
-        if is_young and is_older_relative(rival, replica.cluster_id):
+        if self._is_young and is_older_relative(rival, replica.cluster_id):
             return True
         # A member that still replays its log may see a hold-off that ended long ago.
         return replica.is_leader and replica.machine.applied_term == replica.raft.term and self._is_in_first_hold_off
+
+    @property
+    def _is_young(self) -> bool:
+        return self._replica.clock.wall_ns() - began_ns(self._replica.cluster_id) < SETTLED_AFTER_NS
 
     @property
     def _is_in_first_hold_off(self) -> bool:
@@ -87,8 +90,11 @@ class Yielding:
         return self.is_derived and machine.hold_off_ends_ns is not None and not is_kept
 
     def _why_searching(self) -> str:
-        # The pause could end sessions, so it is limited to a cluster that has granted nothing yet.
-        if not (self._is_first_search or self._is_in_first_hold_off):
+        # The pause could end sessions, so it is limited to a cluster that has granted nothing yet, or has no sessions.
+        # Below level 8, no prolonged hold-off shows that the cluster was yielding before it restarted.
+        machine = self._replica.machine
+        may_have_yielded = machine.level < levels.PROLONGS_HOLD_OFF and self._is_young and not machine.sessions
+        if not (self._is_first_search or self._is_in_first_hold_off or may_have_yielded):
             return ""
         return "this cluster was restored or recovered, and first searches for others of its name for a few seconds"
 

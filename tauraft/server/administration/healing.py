@@ -14,6 +14,7 @@ the highest number wins, so the new attempt overrides what the failed attempt co
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ import trio
 from tauraft.errors import InvalidArgument, Refused, SplitBrain, Unavailable
 from tauraft.fsm import Message
 from tauraft.limits import MAX_SESSION_TTL_S, SECOND_NS
-from tauraft.protocol.system import Dissolve, Keep, ProlongHoldOff
+from tauraft.protocol.system import Dissolve, Keep, ProlongHoldOff, ShortenHoldOff
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import wait_until
 from tauraft.server.replica import LeaderInfo, Replica, Rival
@@ -34,11 +35,15 @@ PROPOSE_AGAIN_S: Final = 1.0
 COMMIT_TIMEOUT_S: Final = 8.0
 LOOK_TIMEOUT_S: Final = 3.0
 DISSOLVING_NS: Final = SECOND_NS  # for how much longer the discarded cluster usually renews its sessions
+LONGEST_HOLD_OFF_NS: Final = round(MAX_SESSION_TTL_S * SECOND_NS) + DISSOLVING_NS
 GREATEST: Final = 1 << 62  # the limit for revisions and decision numbers, safely below an overflow
 SHORTEST_ID: Final = 4  # the shortest prefix of a cluster id that is accepted
 IDS_MAY_REPEAT: Final = (
     f"the kept cluster is below level {levels.HAS_ID_FLOOR}, so `cluster.ids` may issue ids again that the dissolved "
     "cluster has issued; skip them with `ids.reserve`"
+)
+FIXED_HOLD_OFF: Final = (
+    f"the kept cluster is below level {levels.PROLONGS_HOLD_OFF}, so `tauraft heal` cannot begin or shorten a hold-off"
 )
 AHEAD_OF_THE_CLOCK: Final = (
     "a clock is or was wrong, and fencing tokens are now ahead of it; if you restore an earlier backup, pass the "
@@ -59,11 +64,19 @@ class Healing:
         - ``contacts`` lists the members of the kept cluster. It is set only when that cluster forwards the request.
         - ``keep_ids`` makes ``cluster.ids`` continue where it was. By default, the kept cluster's ids jump ahead, so
           that they do not repeat those of a dissolved cluster.
+        - ``hold_off_s`` replaces the default length of the kept cluster's hold-off. If no cluster is left to dissolve,
+          it shortens the hold-off that is running.
 
         Raises ``SplitBrain`` if there are several clusters and ``keep`` is empty. Other failures raise ``Refused`` or
         ``Unavailable``.
         """
-        contacts = _contacts(arguments.get("contacts", ()))
+        contacts, hold_off_s = _contacts(arguments.get("contacts", ())), arguments.get("hold_off_s")
+        if hold_off_s is not None and not 0 <= hold_off_s <= MAX_SESSION_TTL_S:
+            raise InvalidArgument(
+                f"the hold-off must be between 0 and {MAX_SESSION_TTL_S:g} s, got {hold_off_s}; nothing was done",
+                option="hold_off",
+            )
+        hold_off_ns = None if hold_off_s is None else round(hold_off_s * SECOND_NS)
         if not contacts:
             with trio.move_on_after(LOOK_TIMEOUT_S):  # a node that has just started has not met the other cluster yet
                 await self._services.look_around()
@@ -75,15 +88,19 @@ class Healing:
         if keep == own:
             for rival in () if contacts else rivals:
                 request = {"keep": own.hex(), "contacts": self._own_contacts(), "keep_ids": keep_ids}
-                result = await self._ask(rival.contacts, "heal", request)
+                result = await self._ask(rival.contacts, "heal", request | {"hold_off_s": hold_off_s})
                 dissolved += result["dissolved"]
                 warnings += result.get("warnings", ())
                 self._replica.rivals.forget(rival.cluster_id)
+            if hold_off_ns is not None and not (dissolved or contacts):
+                await self._shorten_hold_off(hold_off_ns)
+            left_s = self._hold_off_left_s()
         else:
             known = next((rival.contacts for rival in rivals if rival.cluster_id == keep), ())
-            warnings = await self._dissolve_into(keep, contacts or known, keep_ids=keep_ids)
+            left_s, warnings = await self._dissolve_into(keep, contacts or known, hold_off_ns, keep_ids=keep_ids)
             dissolved.append(own.hex())
-        return {"kept": keep.hex(), "dissolved": dissolved} | ({"warnings": warnings} if warnings else {})
+        result = {"kept": keep.hex(), "dissolved": dissolved, "hold_off_s": left_s}
+        return result | ({"warnings": warnings} if warnings else {})
 
     async def keep(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Commit the decision to keep this cluster and discard another one, and return the decision's number.
@@ -97,12 +114,12 @@ class Healing:
                 f"'floor' (at least 0) to be ints below 2**62, got {number!r:.50} and {floor!r:.50}; nothing was done",
                 option="number",
             )
-        ttl_ns = arguments.get("session_ttl_ns", 0)
-        if type(ttl_ns) is not int or not 0 <= ttl_ns <= MAX_SESSION_TTL_S * SECOND_NS:
+        hold_off_ns = arguments.get("hold_off_ns", 0)
+        if type(hold_off_ns) is not int or not 0 <= hold_off_ns <= LONGEST_HOLD_OFF_NS:
             raise InvalidArgument(
-                "`tauraft heal` received a malformed request from another node: expected 'session_ttl_ns' to be an int "
-                f"of at most {MAX_SESSION_TTL_S:g} s, got {ttl_ns!r:.50}; nothing was done",
-                option="session_ttl_ns",
+                "`tauraft heal` received a malformed request from another node: expected 'hold_off_ns' to be an int "
+                f"of at most {LONGEST_HOLD_OFF_NS}, got {hold_off_ns!r:.50}; nothing was done",
+                option="hold_off_ns",
             )
         if cluster_id != self._replica.cluster_id.hex():
             raise Refused(
@@ -113,9 +130,9 @@ class Healing:
         number = max(number, self._newest_number() + 1)
         raises_ids = self._replica.machine.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
         await self._decide(Keep(number, self._replica.cluster_id, floor, raises_ids))
-        if ttl_ns and self._replica.machine.level >= levels.PROLONGS_HOLD_OFF:
-            await self._hold_off(ttl_ns + DISSOLVING_NS)
-        return {"number": number, "raised_ids": raises_ids}
+        if hold_off_ns and self._replica.machine.level >= levels.PROLONGS_HOLD_OFF:
+            await self._hold_off(hold_off_ns)
+        return {"number": number, "raised_ids": raises_ids, "hold_off_s": self._hold_off_left_s()}
 
     async def _hold_off(self, duration_ns: int) -> None:
         replica = self._replica
@@ -123,6 +140,20 @@ class Healing:
             replica.machine.now_ns + duration_ns
         )  # the caller has just committed an entry, so this time is recent
         await self._commit(ProlongHoldOff(duration_ns), lambda: (replica.machine.hold_off_ends_ns or 0) >= until_ns)
+
+    async def _shorten_hold_off(self, duration_ns: int) -> None:
+        machine = self._replica.machine
+
+        def is_done() -> bool:
+            return (machine.hold_off_ends_ns or 0) <= machine.now_ns + duration_ns
+
+        if machine.level < levels.PROLONGS_HOLD_OFF and not is_done():
+            raise Refused("level-too-low", f"{FIXED_HOLD_OFF}; nothing was done. Wait until the hold-off has ended")
+        await self._commit(ShortenHoldOff(duration_ns), is_done)
+
+    def _hold_off_left_s(self) -> int:
+        left_ns = (self._replica.machine.hold_off_ends_ns or 0) - self._replica.now_of_reads_ns(0)
+        return max(0, math.ceil(left_ns / SECOND_NS))
 
     def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
         own = self._replica.cluster_id
@@ -168,26 +199,33 @@ class Healing:
             "kept cluster and run `tauraft recover` on it"
         )
 
-    async def _dissolve_into(self, keep: bytes, contacts: Contacts, *, keep_ids: bool) -> list[str]:
+    async def _dissolve_into(
+        self, keep: bytes, contacts: Contacts, hold_off_ns: int | None, *, keep_ids: bool
+    ) -> tuple[int, list[str]]:
         """End this cluster, so that its nodes join the cluster whose id is ``keep``.
 
-        Return warnings for the operator if fencing tokens or ``cluster.ids`` values could be issued a second time.
+        Return the seconds that are left of the kept cluster's hold-off, and warnings for the operator.
         """
         machine = self._replica.machine
         floor = choose_floor(machine.revision, self._replica.clock.wall_ns(), machine.wall_ns)
+        # Sessions that hold nothing count too, because they can take a hold until this cluster has dissolved.
+        needed_ns = max((session.ttl_ns + DISSOLVING_NS for session in machine.sessions), default=0)
         request = {
             "cluster_id": keep.hex(),
             "number": self._newest_number() + 1,
             "floor": floor.revision,
             "keep_ids": keep_ids,
-            "session_ttl_ns": max((session.ttl_ns for session in machine.sessions), default=0),
+            "hold_off_ns": needed_ns if hold_off_ns is None else hold_off_ns,
         }
         kept = await self._ask(contacts, "keep", request)
         number = kept["number"]
         await self._decide(Keep(number, keep, 0))
         await self._commit(Dissolve(keep, contacts, number), lambda: machine.ending is not None)
         warnings = [] if keep_ids or kept.get("raised_ids") else [IDS_MAY_REPEAT]
-        return warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
+        left_s = kept.get("hold_off_s", 0)
+        if hold_off_ns and not left_s:
+            warnings.append(FIXED_HOLD_OFF)
+        return left_s, warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
 
     def _newest_number(self) -> int:
         newest = self._replica.machine.system.decisions.get(0)
@@ -219,7 +257,7 @@ class Healing:
                 await wait_until(replica, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal
         if not is_done():
             raise Unavailable(
-                "the choice of which cluster to keep is not committed yet; check `tauraft status`, and run this again"
+                "a step of `tauraft heal` is not committed yet; check `tauraft status`, and run this again"
             )
 
 

@@ -39,7 +39,7 @@ class NodeServices:
     - ``invite`` asks a node to join this cluster.
     - ``key_names`` lists the shared keys that this node accepts.
     - ``measurements`` returns the metrics of this namespace.
-    - ``look_around`` contacts every node that discovery can find.
+    - ``look_around`` contacts every member, and every node that discovery can find.
     - ``facts_of_node`` describes the node, including which of the given addresses it can reach.
     - ``stopping_of_node`` returns the ``Stopping`` of each namespace that the node runs.
     - ``recoverer`` carries out `tauraft recover`.

@@ -66,6 +66,13 @@ class HoldOff:
         if self._runner.now_ns + duration_ns > (self.ends_ns or 0):
             self.begin(duration_ns)
 
+    def shorten(self, duration_ns: int) -> None:
+        """Grant holds again after at most ``duration_ns``, beginning with the deferred commands."""
+        until_ns = self._runner.now_ns + duration_ns
+        if until_ns < (self.ends_ns or 0):
+            self.begin(duration_ns)
+            self._runner.in_own_scope(partial(self._postponed.move_deferred, self.ends_ns or until_ns))
+
     def run_or_defer(self, payload: bytes, message: Message[Any], session_id: int, sequence: int) -> Result:
         """Run a command during the hold-off. If it takes a hold, roll it back and defer it."""
         runner = self._runner

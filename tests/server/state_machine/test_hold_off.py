@@ -16,7 +16,16 @@ from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.http.api.session_routes import open_session
 from tauraft.protocol.delegation import WAIT_TIMED_OUT
-from tauraft.protocol.system import Deferred, EvictHistory, ProlongHoldOff, Retire, RunDeferred, SetQuota, Transaction
+from tauraft.protocol.system import (
+    Deferred,
+    EvictHistory,
+    ProlongHoldOff,
+    Retire,
+    RunDeferred,
+    SetQuota,
+    ShortenHoldOff,
+    Transaction,
+)
 from tauraft.server.replica.proposing.admission import Admission
 from tauraft.server.state_machine import Item
 from tauraft.server.state_machine.hold_off import MIN_DEFAULT_NS
@@ -203,6 +212,19 @@ def test_a_prolonged_hold_off_defers_a_waiting_command_again_and_is_never_shorte
     assert not reply.is_done
     replica.advance(0.001)
     assert reply.value
+
+
+@pytest.mark.parametrize("seconds", [0, 3])
+def test_a_shortened_hold_off_runs_the_deferred_commands_early_and_in_order(replica: Harness, seconds: int) -> None:
+    later, earlier = replica.open(), replica.open()
+    replies = [session.run(Acquire("lock")) for session in (earlier, later)]
+    replica.system(ShortenHoldOff(seconds * SECOND_NS))
+    replica.system(ShortenHoldOff(10 * SECOND_NS))
+    if seconds:
+        replica.advance(seconds - 0.001)
+        assert not replies[0].is_done
+    replica.advance(0.001)
+    assert [reply.is_done for reply in replies] == [True, False]
 
 
 def test_a_hold_off_in_a_running_cluster_delays_only_new_holds(replica: Harness) -> None:

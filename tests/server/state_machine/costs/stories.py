@@ -465,7 +465,8 @@ def upkeep(world: World) -> None:
         system.Keep(1, b"cluster", 0),
         system.Suspend(counters.COUNTERS, 1, "it diverges"),
         system.Resume(counters.COUNTERS),
-        system.ProlongHoldOff(1),
+        system.ProlongHoldOff(2),
+        system.ShortenHoldOff(1),
     ):
         world.own(command)
 
