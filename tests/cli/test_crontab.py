@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import httpx2
 import pytest
@@ -21,6 +22,7 @@ from tauraft_plugins.cron.crontab.names import job_names
 from tauraft_plugins.cron.crontab.parser import parse
 from tauraft_primitives.cron.messages import TickRow
 from tests.cli.shell import NAMESPACE, Shell, shell as shell
+from tests.http.console.visitors import Visitor
 from tests.polling import wait_until
 from tests.processes import is_alive
 from tools.quick_python import QuickPython
@@ -238,7 +240,8 @@ def test_http_serves_the_console_and_the_metrics_of_a_failing_line(start: Start)
     failing = re.compile(rf'tauraft_cron_failing_jobs\{{.*"{runner.jobs[0]}".*}} 1')
     with httpx2.Client(base_url=url, trust_env=False, follow_redirects=True, timeout=60) as http:
         wait_until(lambda: failing.search(http.get("/metrics").text), "the metrics show the failure", timeout_s=30)
-        assert NAMESPACE in http.get("/").raise_for_status().text
+        assert http.get("/").status_code == 401
+    assert NAMESPACE in Visitor(urlsplit(url).netloc, runner.client).see("")
 
 
 @pytest.mark.slow
