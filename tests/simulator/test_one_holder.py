@@ -13,7 +13,8 @@ import trio
 from tauraft.core import Member
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import TauraftError
-from tauraft.node.joining.lone_founder import MARK_FILE, RIVAL_SILENCE_NS
+from tauraft.node.joining.lone_founder import MARK_FILE
+from tauraft.server.replica import RIVAL_SILENCE_NS
 from tauraft_primitives.locks.messages import Acquire
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import Known, SimulatedHost, SimulatedHosts, play

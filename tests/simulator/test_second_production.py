@@ -19,6 +19,7 @@ from tauraft.node import directory_swap, new_cluster
 from tauraft.node.formation_records import Records, incarnation_of
 from tauraft.node.joining.yielding import SETTLED_AFTER_NS
 from tauraft.server.administration import report
+from tauraft.server.administration.healing import Healing
 from tauraft.server.replica import Replica, SnapshotMover, run_at_once
 from tauraft.server.state_machine import choose_floor
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace
@@ -381,3 +382,25 @@ async def test_a_copy_below_its_expect_serves_soon_after_its_original_has_stoppe
     await hosts.until(lambda: copy.rivals == 1)
     await original.kill()
     await hosts.until(lambda: not replica_of(copy).gate.reason, 60)
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_shortens_a_hold_off_once_the_original_has_stopped(hosts: SimulatedHosts) -> None:
+    original, copy = hosts.by_name.values()
+    await found_alone(original)
+    hosts.network.heal()
+    await restore(copy, await back_up(original), hold_off_s=3000)
+    await trio.sleep(10)
+    await original.kill()
+    await trio.sleep(35)
+    assert (await copy.namespace.administration.call("heal", {"hold_off_s": 0}))["hold_off_s"] == 0
+
+
+@pytest.mark.simulation(seed=1, count=2)
+async def test_heal_begins_the_chosen_hold_off_although_the_discarded_cluster_asks_for_none(
+    hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dissolve = Healing._dissolve_into
+    monkeypatch.setattr(Healing, "_dissolve_into", lambda self, *given, **rest: dissolve(self, *given[:2], 0, **rest))
+    kept, _ = await split_brain(hosts)
+    assert (await heal(kept, kept, hold_off_s=120))["hold_off_s"] > 110

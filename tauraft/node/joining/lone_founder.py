@@ -21,7 +21,7 @@ from tauraft.core import Member
 from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.limits import SECOND_NS
-from tauraft.server.replica import Gate, Rivals
+from tauraft.server.replica import RIVAL_SILENCE_NS, Gate, Rivals
 from tauraft.server.state_machine import Machine
 from tauraft.storage.file_system import FileSystem, write_checked
 from tauraft.storage.member_record import read_record
@@ -29,7 +29,6 @@ from tauraft.storage.member_record import read_record
 MARK_FILE: Final = "founded-alone"
 GROWN: Final = 3  # a cluster that expects nobody has grown once it has this many members
 FIRST_LOOK_S: Final = 5.0
-RIVAL_SILENCE_NS: Final = 30 * SECOND_NS  # a rival that has not answered for this long counts as stopped
 DISCOVERY_S: Final = 2.5  # enough for multicast DNS
 
 

@@ -26,7 +26,7 @@ from tauraft.limits import MAX_SESSION_TTL_S, SECOND_NS
 from tauraft.protocol.system import Dissolve, Keep, ProlongHoldOff, ShortenHoldOff
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import wait_until
-from tauraft.server.replica import LeaderInfo, Replica, Rival
+from tauraft.server.replica import RIVAL_SILENCE_NS, LeaderInfo, Replica, Rival
 from tauraft.server.state_machine import choose_floor, levels
 from tauraft.util.addresses import Contacts
 
@@ -81,6 +81,8 @@ class Healing:
             with trio.move_on_after(LOOK_TIMEOUT_S):  # a node that has just started has not met the other cluster yet
                 await self._services.look_around()
         own, rivals = self._replica.cluster_id, self._replica.rivals.known()
+        if hold_off_ns is not None and not arguments.get("keep"):
+            rivals = self._replica.rivals.known(within_ns=RIVAL_SILENCE_NS)  # a stopped one need not be dissolved first
         keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
         keep_ids = bool(arguments.get("keep_ids"))
         dissolved: list[str] = []
@@ -92,6 +94,8 @@ class Healing:
                 dissolved += result["dissolved"]
                 warnings += result.get("warnings", ())
                 self._replica.rivals.forget(rival.cluster_id)
+            if dissolved and hold_off_ns and self._replica.machine.level >= levels.PROLONGS_HOLD_OFF:
+                await self._hold_off(hold_off_ns)  # a discarded cluster of 0.11.0 does not ask for it
             if hold_off_ns is not None and not (dissolved or contacts):
                 await self._shorten_hold_off(hold_off_ns)
             left_s = self._hold_off_left_s()

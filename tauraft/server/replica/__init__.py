@@ -27,7 +27,7 @@ from tauraft.server.replica.condition import Trouble
 from tauraft.server.replica.diagnostics.backup_report import BackupReport
 from tauraft.server.replica.diagnostics.no_leader_reason import name_of, unavailable_reason, voters_running
 from tauraft.server.replica.diagnostics.old_members import start_obstacle
-from tauraft.server.replica.diagnostics.rival_clusters import Rival, Rivals
+from tauraft.server.replica.diagnostics.rival_clusters import RIVAL_SILENCE_NS, Rival, Rivals
 from tauraft.server.replica.gate import Gate
 from tauraft.server.replica.health.states import HealthState, ObservedHealth, spare_voters
 from tauraft.server.replica.idle.coalescer import Coalescer
@@ -51,5 +51,5 @@ __all__ = [
     "Authority", "BackupReport", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "is_renewal", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "start_obstacle", "unavailable_reason", "voters_running",
     "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes", "RETIRED", "versions_of", "entries_after", "LAST_S",
-    "AVOID_REPLAYS", "REPEAT_EDIT", "make_recorder", "Trouble", "LogEnd", "Gate", "Rivals",
+    "AVOID_REPLAYS", "REPEAT_EDIT", "make_recorder", "Trouble", "LogEnd", "Gate", "Rivals", "RIVAL_SILENCE_NS",
 ]  # fmt: skip

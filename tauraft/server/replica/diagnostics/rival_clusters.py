@@ -15,6 +15,7 @@ from tauraft.util.addresses import Contacts
 
 MOST: Final = 8
 KEPT_NS: Final = 600 * SECOND_NS
+RIVAL_SILENCE_NS: Final = 30 * SECOND_NS  # a rival that has not answered for this long counts as stopped
 
 
 @dataclass(frozen=True, slots=True)
