@@ -1,6 +1,7 @@
 """Gives an instance of s3fs a botocore session that is small, and whose keys can be replaced.
 
 botocore searches for keys once, and renews them only when they expire. ``shared_instance`` decides when to search again.
+The session also reads the sign of life without comparing it with the server's checksum.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ import os
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final
+
+from tauraft.node.backups.catalog import SIGN_FILE
 
 SEARCH_TIMEOUT_S: Final = 5.0
 
@@ -24,6 +27,8 @@ class S3Session:
         self._session = AioSession(**files.kwargs)
         self._session.register_component("data_loader", _botocore_loader())
         self._session.register_component("credential_provider", self)
+        # A handler for GetObject alone would run before botocore's own, which adds the parameter.
+        self._session.register("before-parameter-build", _skip_checksum_of_sign)
         self._keys: _Keys | None = None  # stays None if the keys are options of s3fs, or the access is anonymous
         files.session = self._session
 
@@ -73,6 +78,19 @@ class _Keys:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.current, name)
+
+
+def _skip_checksum_of_sign(params: dict[str, Any], **event: object) -> None:
+    """Keep botocore from validating the checksum when it reads the sign of life.
+
+    Some servers, such as rclone's, replace an object and its checksum in two steps. A read between the steps would fail.
+    After two overlapping writes, the mismatch can last until the next write, which would never come, because each write
+    follows a successful read. ``Sign.decode`` copes with a half-written sign, as it must on storages without checksums.
+
+    Backups are never overwritten, and keep the check, so that a faulty download is repeated and not skipped as damaged.
+    """
+    if params.get("Key", "").endswith(f"/{SIGN_FILE}"):
+        params.pop("ChecksumMode", None)
 
 
 @cache

@@ -37,6 +37,7 @@ STALL_S: Final = 60.0  # a transfer fails if it makes no progress for this long
 SHORT_STALL_S: Final = 10.0  # the same for listings and the sign of life
 BLOCK_BYTES: Final = 8 << 20  # the size of one request; S3 needs at least 5 MiB
 LISTING_ATTEMPTS: Final = 5
+REREAD_PAUSES_S: Final = (0.05, 0.25)  # before each further attempt to read the sign of life
 MOST_THREADS: Final = 8  # including the abandoned ones
 
 
@@ -100,15 +101,16 @@ class FsspecStorage:
         return listing
 
     async def read(self, name: str, sink: Callable[[bytes], object]) -> bool:
-        def work(files: Any, folder: str, in_loop: InLoop) -> bool:
+        def work(files: Any, folder: str, in_loop: InLoop, *, may_repeat: bool = False) -> bool | None:
+            """Return whether the file exists, or None if the read should be repeated."""
             path = f"{folder}/{name}"
             try:
-                if _is_ftp(files):
+                if name == SIGN_FILE:
+                    in_loop(partial(sink, _read_at_once(files, path)))
+                elif _is_ftp(files):
                     files.ftp.retrbinary(
                         f"RETR {path}", lambda piece: in_loop(partial(sink, piece)), BACKUP_PIECE_BYTES
                     )
-                elif name == SIGN_FILE:  # one request, because the file may be replaced at any moment
-                    in_loop(partial(sink, files.cat_file(path)))
                 else:
                     # webdav4 streams the file, but returns nothing, and so shows no progress, until it has a block.
                     block_bytes = BACKUP_PIECE_BYTES if is_webdav(files) else BLOCK_BYTES
@@ -116,12 +118,21 @@ class FsspecStorage:
                         while piece := file.read(BACKUP_PIECE_BYTES):
                             in_loop(partial(sink, piece))
             except Exception as error:
-                if not _is_missing(error, files, path):
-                    raise
-                return False
+                if _is_missing(error, files, path):
+                    return False
+                if may_repeat and not files.async_impl:  # s3fs and its like have already repeated the request
+                    return None
+                raise
             return True
 
-        return await self._run("read from", work, self._stall_s(name))
+        # A server that overwrites the sign in place can break off a concurrent read. Each backend reports that with its
+        # own error, so any error leads to another attempt.
+        for pause_s in REREAD_PAUSES_S if name == SIGN_FILE else ():
+            exists = await self._run("read from", partial(work, may_repeat=True), self._stall_s(name))
+            if exists is not None:
+                return exists
+            await trio.sleep(pause_s)
+        return bool(await self._run("read from", work, self._stall_s(name)))
 
     async def write(self, name: str, pieces: Iterable[bytes]) -> None:
         next_piece = partial(next, filter(None, pieces), None)
@@ -220,6 +231,15 @@ def _clear_frames(error: BaseException | None) -> None:
         seen.add(id(error))
         traceback.clear_frames(error.__traceback__)
         error = error.__cause__ or error.__context__
+
+
+def _read_at_once(files: Any, path: str) -> bytes:
+    """Return the content of a small file. This takes one request, because the file may be replaced at any moment."""
+    if not _is_ftp(files):
+        return bytes(files.cat_file(path))
+    pieces: list[bytes] = []
+    files.ftp.retrbinary(f"RETR {path}", pieces.append)
+    return b"".join(pieces)
 
 
 def _listing(files: Any, folder: str, attempts: int = LISTING_ATTEMPTS) -> Listing:

@@ -111,6 +111,27 @@ def test_only_one_request_fails_after_a_new_key_or_a_lost_connection(
     trio.run(main)
 
 
+def replace_without_checksum(storage: FsspecStorage, directory: Path, name: str) -> None:
+    """Leave rclone as it is in the middle of an overwrite: with the content b"new", and the checksum of b"old"."""
+    trio.run(storage.write, name, [b"old"])
+    (directory / "served" / "bucket" / "raft-a" / name).write_bytes(b"new")
+
+
+def test_the_sign_is_readable_while_an_s3_server_has_its_previous_checksum(tmp_path: Path, port: int) -> None:
+    with serving("s3", tmp_path, port) as url:
+        storage = FsspecStorage(url, "/raft/a")
+        replace_without_checksum(storage, tmp_path, SIGN_FILE)
+        assert trio.run(read_sign, storage) == b"new"
+
+
+def test_the_download_of_a_backup_fails_if_it_differs_from_its_s3_checksum(tmp_path: Path, port: int) -> None:
+    with serving("s3", tmp_path, port) as url:
+        storage = FsspecStorage(url, "/raft/a")
+        replace_without_checksum(storage, tmp_path, "x.tar")
+        with pytest.raises(StorageProblem, match="FlexibleChecksumError"):
+            trio.run(storage.read, "x.tar", len)
+
+
 def test_a_failed_sftp_request_leaves_no_connection_open(tmp_path: Path, port: int) -> None:
     with serving("sftp", tmp_path, port) as url:
         with pytest.raises(StorageProblem, match="FileNotFoundError"):

@@ -150,6 +150,22 @@ def test_a_file_that_an_ftp_server_refuses_is_not_missing(tmp_path: Path, monkey
         trio.run(read_sign, storage)
 
 
+@pytest.mark.parametrize("error", [OSError("unexpected EOF"), ftplib.error_perm("551 Error reading file")])
+def test_a_read_of_the_sign_is_repeated_if_an_overwrite_breaks_it(
+    error: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def overwrite_and_fail(files: MemoryFileSystem, path: str) -> None:
+        patch.undo()
+        files.pipe_file(path, b"new")
+        raise error
+
+    storage = FsspecStorage(f"memory://{tmp_path}", "/raft/a")
+    trio.run(storage.write, catalog.SIGN_FILE, [b"old"])
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryFileSystem, "cat_file", overwrite_and_fail)
+        assert trio.run(read_sign, storage) == b"new"
+
+
 def test_a_backend_may_report_a_missing_folder_by_its_errno(monkeypatch: pytest.MonkeyPatch) -> None:
     class OwnError(OSError):
         pass
