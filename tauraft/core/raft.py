@@ -348,6 +348,11 @@ class Raft:
         else:
             state.tick(ticks)
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this member is handing its leadership over, and so accepts no proposal."""
+        return isinstance(self._state, Leader) and self._state.transferee is not None
+
     def propose(self, data: bytes | Sequence[bytes], kind: EntryKind = EntryKind.BATCH) -> tuple[Index, Term]:
         """Append one or more entries to the leader's log. Return the index of the first entry and the current term.
 

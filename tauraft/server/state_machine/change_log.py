@@ -40,6 +40,7 @@ from tauraft.fsm.frozen import FrozenMap, OrderedFrozenSet
 from tauraft.fsm.schema import HAS_CUSTOM, Enumeration, FixedTuple, OneOf, Record, Repeated, Scalar, Schema, Union
 from tauraft.fsm.tables import ABSENT, Change, Table, TableSet
 from tauraft.fsm.tables.uncollected import untrack
+from tauraft.server.state_machine.sessions.store import Sender
 from tauraft.util.names import SYSTEM
 
 MAX_BYTES: Final = 24 << 20
@@ -60,6 +61,8 @@ class RevisionChanges(NamedTuple):
     ``session`` is the session that sent the command, or None if a timer or the end of a session caused the changes.
 
     One command may use several revisions. ``first`` is the lowest of them, and ``revision`` is the highest.
+
+    ``command`` names the command as PLUGIN/TAG, and is empty if no command has run. A timer's command has no ``sender``.
     """
 
     revision: int
@@ -68,6 +71,8 @@ class RevisionChanges(NamedTuple):
     changes: Sequence[Change]
     session: int | None
     first: int
+    command: str = ""
+    sender: Sender | None = None
 
 
 class ChangeLog:

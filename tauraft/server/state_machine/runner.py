@@ -13,9 +13,10 @@ memory and get a different result.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from itertools import islice
+from sys import intern
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from tauraft import errors
@@ -52,7 +53,7 @@ from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.replay.plugin_trace import PluginTrace
 from tauraft.server.state_machine.sessions import stored_errors
 from tauraft.server.state_machine.sessions.places import Lines
-from tauraft.server.state_machine.sessions.store import Sessions
+from tauraft.server.state_machine.sessions.store import Sender, Sessions
 from tauraft.server.state_machine.tables import QuotaRow, System
 from tauraft.server.state_machine.timers import Timers, resumes_by_itself
 from tauraft.server.state_machine.upgrades.successor import Successor
@@ -95,6 +96,7 @@ class Runner:
         self.woken = 0  # how often ``wake`` has replaced an item of ``fsms``
         self._awake: set[str] = set()  # the plugins that were awake when a snapshot replaced them
         self.context = CommandContext(self)
+        self.sessionless_sender: Sender | None = None  # set while a gateway's caller without a session runs a command
         self.effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
         self.changes: list[RevisionChanges] = []
         # What handlers passed to ``context.log`` during the last entry, as (plugin, severity, message).
@@ -127,6 +129,17 @@ class Runner:
     def present_ns(self) -> int:
         """The cluster's wall time, even while the entries' time is held back after a gap (SAFETY 106)."""
         return self.present.seen_by(SYSTEM, self.wall_ns)
+
+    def counters(self) -> tuple[int, int, int, int, int]:
+        """Return the replicated numbers that are not stored in rows."""
+        return self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands
+
+    def set_counters(self, counters: Sequence[int]) -> None:
+        """Set the numbers that ``counters`` returns, and those that mirror system rows. Write the rows first."""
+        self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands = counters
+        quota, migrations = self.system.quotas.rows.get(0), self.system.migrations.rows
+        self.quota_bytes = NO_QUOTA if quota is None else quota.size_bytes or NO_QUOTA
+        self.paused = next(iter(migrations)) if migrations else ""
 
     def wake(self, name: str) -> FSM | None:
         """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.
@@ -286,7 +299,7 @@ class Runner:
         """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
         must_wait = False  # decided at the end, because the order of the plugins differs between replicas
         for name, fsm in self.fsms.items():
-            if not isinstance(fsm, IssuesTokens):
+            if not isinstance(fsm, IssuesTokens) or self._is_out_of_reach(name):
                 continue
             if self.level < levels.FENCES_ANY_PLUGIN:
                 if not is_bundled(name):
@@ -306,6 +319,10 @@ class Runner:
         if must_wait:
             raise self._postpone()
         return False
+
+    def _is_out_of_reach(self, name: str) -> bool:
+        """Return whether the leader has decided that this entry does not need the plugin (SAFETY 114)."""
+        return self.monitor.is_in_plain_entry and not is_bundled(name)
 
     def would_release(self, fsms: Iterable[FSM], session_id: int) -> bool:
         """Run these plugins' ``@session_ended`` handlers, roll them back, and return whether they changed anything."""
@@ -435,7 +452,7 @@ class Runner:
                 self.explanations.note(session_id, sequence, answer, result.error)
             result.release()
             return AnswerKind.ERROR, answer, False
-        self.finish_scope(first, session_id)
+        self.finish_scope(first, session_id, message)
         return result
 
     def set_quota(self, size_bytes: int, is_automatic: bool) -> None:
@@ -485,8 +502,8 @@ class Runner:
         fsm = self.fsms.get(name)
         if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self.why_suspended(name):
             return eviction.Eviction()
-        if name == self.paused:
-            return eviction.Eviction()  # a migration reads its rows by position
+        if name == self.paused or self._is_out_of_reach(name):  # a migration reads its rows by position
+            return eviction.Eviction()
         context = AnswerContext(self, name, self.now_ns, self.wall_ns)
         writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
         found = self.attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
@@ -724,7 +741,7 @@ class Runner:
         else:
             self.effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
-    def finish_scope(self, first: int = 0, session: int | None = None) -> None:
+    def finish_scope(self, first: int = 0, session: int | None = None, message: Message[Any] | None = None) -> None:
         """Commit the current transaction, and record its changes for the change log.
 
         The changes are recorded under the revisions from ``first`` to the current one, because a command may use
@@ -732,9 +749,12 @@ class Runner:
         """
         changes = self.tables.commit()
         if changes:
-            revision = self.revision
+            revision, command = self.revision, "" if message is None else intern(f"{message.fsm}/{message.tag}")
+            sender = self.sessionless_sender or self.sessions.senders.get(session)
             self.changes.append(
-                RevisionChanges(revision, self.now_ns, self.present_ns, changes, session, first or revision)
+                RevisionChanges(
+                    revision, self.now_ns, self.present_ns, changes, session, first or revision, command, sender
+                )
             )
 
     def in_own_scope(self, act: Callable[[], object]) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from tauraft.limits import SECOND_NS
 from tauraft.util import gc_time
 from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
 
 R = TypeVar("R")
 # Identifies a handler: (plugin name, tag of a command or query). Other handlers use a name such as "session_ended" as
@@ -62,6 +63,7 @@ class HandlerMonitor:
     def __init__(self, namespace: str = "", clock_ns: Callable[[], int] = int) -> None:
         self.namespace = namespace
         self.running: Handler | None = None  # a new tuple for each call; other threads may read it
+        self.is_in_plain_entry = False  # no third-party code may run meanwhile (SAFETY 114)
         self.observer: HandlerObserver | None = None
         self.slow: dict[Handler, SlowCalls] = {}
         self._clock_ns = clock_ns
@@ -69,6 +71,8 @@ class HandlerMonitor:
 
     def call(self, plugin: str, name: str, run: Callable[..., R], *arguments: Any) -> R:
         """Call ``run(*arguments)`` as the handler ``name`` of ``plugin``, and return its result."""
+        if self.is_in_plain_entry and not is_bundled(plugin):
+            raise RuntimeError(f"a plain log entry must not call {plugin}/{name}; this is a bug in tauraft")
         outer, observer = self.running, self.observer
         self.running = handler = (plugin, name)
         # Exclude the time of slow nested calls, so that it does not count again for the command that made them.

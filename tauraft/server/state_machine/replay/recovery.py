@@ -85,9 +85,9 @@ class _Runner(Runner):
                 self.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
         return result
 
-    def finish_scope(self, first: int = 0, session: int | None = None) -> None:
+    def finish_scope(self, first: int = 0, session: int | None = None, message: Message[Any] | None = None) -> None:
         self.origins |= self._new_origins()
-        super().finish_scope(first, session)
+        super().finish_scope(first, session, message)
 
     def _new_origins(self) -> dict[int, int]:
         """Pair the queue items that the open transaction has put with those of the first run."""

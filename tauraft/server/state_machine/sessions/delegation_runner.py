@@ -37,7 +37,7 @@ from tauraft.server.state_machine.scheduler import Scheduler
 from tauraft.server.state_machine.sessions.answers import Answers, EncodedAnswer, session_gone
 from tauraft.server.state_machine.sessions.request_ledger import Request, most_ids
 from tauraft.server.state_machine.sessions.session_runner import SessionRunner
-from tauraft.server.state_machine.sessions.store import OpenTicket, Session, SharedWait, detached_place
+from tauraft.server.state_machine.sessions.store import OpenTicket, Sender, Session, SharedWait, detached_place
 from tauraft.types import Owner
 
 
@@ -183,7 +183,7 @@ class DelegationRunner:
                 self._answers.requests.add(request, runner.now_ns, *revoked, None, runner.quota_bytes, runner.level)
             return revoked
         if session is None:
-            return self._run_sessionless(message, request)
+            return self._run_sessionless(message, request, Sender(command.peer_id))
         if session.label and runner.level >= levels.SHOWS_SESSION_LABELS:
             labelled = with_label(message, command.peer_id, session.label)
             if labelled is not None:
@@ -229,7 +229,7 @@ class DelegationRunner:
         self._answers.requests.make_final(record)
         return record.kind, record.data
 
-    def _run_sessionless(self, message: Message[Any], request: Request | None) -> EncodedAnswer:
+    def _run_sessionless(self, message: Message[Any], request: Request | None, sender: Sender) -> EncodedAnswer:
         """Run the command of a caller that has no session.
 
         The command's revision number serves as a temporary session id. If ``context.session`` were None, the handler
@@ -237,11 +237,11 @@ class DelegationRunner:
         """
         runner = self._runner
         usual = runner.context
-        runner.context = self._sessionless.replacing(usual)
+        runner.context, runner.sessionless_sender = self._sessionless.replacing(usual), sender
         try:
             result = runner.execute(message, runner.revision + 1, 1, self._run_without_holding)
         finally:
-            runner.context = usual
+            runner.context, runner.sessionless_sender = usual, None
         if result is POSTPONED:
             raise runner.why_paused()  # it has no session to wait in, and a retry with the same request id must run it
         kind, data, _ = result

@@ -27,7 +27,7 @@ from tauraft.server.state_machine.sessions.roll_calls import RollCalls
 from tauraft.server.state_machine.sessions.store import Session, SessionEvent
 from tauraft.server.state_machine.sessions.withdrawals import Withdrawals
 from tauraft.server.state_machine.tables import MissedCall
-from tauraft.server.state_machine.timers import wait_timer_key
+from tauraft.server.state_machine.timers import SESSION_TIMER, wait_timer_key
 from tauraft.server.state_machine.unknown import Unknown
 from tauraft.util.names import SYSTEM
 
@@ -97,8 +97,9 @@ class SessionRunner:
             return
         if session.expires_ns <= self._runner.now_ns:
             # The session's deadline has passed, although its expiry timer is still queued behind other timers
-            # (SAFETY 16).
-            self.end(session_id)
+            # (SAFETY 16). A plain entry leaves the session to that timer (SAFETY 114).
+            if not self._runner.monitor.is_in_plain_entry:
+                self.end(session_id)
             return
         if session.is_revoked:
             self.events.append(SessionEvent("revoked", session_id))
@@ -155,7 +156,8 @@ class SessionRunner:
     def _watch_expiry(self, session: Session, at_ns: int | None = None) -> None:
         payload = self._registry.encode(ExpireSession(session.id))
         at_ns = session.expires_ns if at_ns is None else at_ns
-        self._runner.in_own_scope(lambda: self._timers.schedule(SYSTEM, f"session/{session.id}", at_ns, payload, False))
+        key = f"{SESSION_TIMER}{session.id}"
+        self._runner.in_own_scope(lambda: self._timers.schedule(SYSTEM, key, at_ns, payload, False))
 
     def _go_on_later(self, session: Session) -> None:
         """Mark the session as expired, and set a timer that continues the session's cleanup in a later log entry.
@@ -223,7 +225,7 @@ class SessionRunner:
         wait_timers = [wait_timer_key(session_id, sequence) for sequence in session.tickets]
         self._sessions.remove(session_id)
         runner.in_own_scope(
-            lambda: [self._timers.cancel(SYSTEM, key) for key in [f"session/{session_id}", *wait_timers]]
+            lambda: [self._timers.cancel(SYSTEM, key) for key in [f"{SESSION_TIMER}{session_id}", *wait_timers]]
         )
         for attempt in pending.get(SYSTEM, ()):  # only a gateway's session has these
             self._withdrawals.undo_grant(session_id, *attempt, has_ended=True)

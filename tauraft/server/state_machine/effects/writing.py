@@ -1,0 +1,120 @@
+"""Writes the effects of prepared entries to the state, without running any handler."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from tauraft.errors import PluginMissing
+from tauraft.fsm import Table
+from tauraft.fsm.tables import ABSENT, Change
+from tauraft.fsm.tables.uncollected import untrack
+from tauraft.server.state_machine.batch import Batch
+from tauraft.server.state_machine.change_log import RevisionChanges
+from tauraft.server.state_machine.effects.format import Effects, EncodedRow
+from tauraft.server.state_machine.effects.row_patches import patched
+from tauraft.server.state_machine.runner import Runner
+from tauraft.server.state_machine.sessions.answers import Answers
+from tauraft.server.state_machine.sessions.changes import KINDS, write_change
+from tauraft.server.state_machine.sessions.request_ledger import Record
+from tauraft.server.state_machine.sessions.session_runner import SessionRunner
+from tauraft.server.state_machine.sessions.store import Outcome, Sender, SessionEvent
+from tauraft.server.state_machine.unknown import Unknown
+
+
+class EffectsWriter:
+    """Applies prepared entries. It reports their changes, outcomes and events in the same places as running them would."""
+
+    def __init__(self, runner: Runner, answers: Answers, session_runner: SessionRunner) -> None:
+        self._runner, self._answers, self._session_runner = runner, answers, session_runner
+        self._fits = True
+
+    def write(self, batch: Batch) -> bool:
+        """Apply one piece of some effects, and return whether they were made for this state.
+
+        If not, as much as possible is written all the same, because a recovery has no better state to fetch.
+        """
+        runner, pieces = self._runner, self._runner.system.pieces
+        self._answers.outcomes, self._session_runner.events, runner.changes = [], [], []
+        runner.log_lines.clear()
+        self._fits = True
+        (number, count), data = batch.piece, batch.effects
+        if number == count - 1:
+            self._write(Effects.decode(b"".join([*pieces.values(), data]) if number else data))
+        if pieces.rows and number in (0, count - 1):  # a deposed leader may have left some pieces behind
+            for key in list(pieces):
+                pieces.put_accepted(key, ABSENT)
+        if number < count - 1:
+            pieces.put_accepted(number, data, len(data))
+        return self._fits
+
+    def _write(self, effects: Effects) -> None:
+        runner, start = self._runner, effects.start
+        tables = list(map(self._table_named, effects.tables))
+        origins = [(session, command, sender and Sender(*sender)) for command, session, sender in effects.origins]
+        self._fits = start == runner.revision
+        _, now_ns, last_wall_ns, *_ = effects.counters
+        for revision, first, wall_ns, origin, rows in effects.frames:
+            session, command, sender = origins[origin]
+            if changes := self._write_rows(rows, tables):
+                runner.changes.append(
+                    RevisionChanges(
+                        start + revision, now_ns, last_wall_ns + wall_ns, changes, session, start + first, command, sender
+                    )
+                )  # fmt: skip
+        if effects.rows:
+            self._write_rows(effects.rows, tables)
+            runner.tables.hidden_rows += len(effects.rows)
+        runner.set_counters(effects.counters)
+        for change in effects.sessions:
+            self._fits &= write_change(runner.sessions, change)
+        for key, record in effects.requests:
+            self._answers.requests.put(key, record and Record.decode(key, record))
+        self._report(effects)
+
+    def _write_rows(self, rows: Sequence[EncodedRow], tables: Sequence[Table[Any, Any]]) -> list[Change]:
+        changes = []
+        for place, key_data, data in rows:
+            table = tables[place]
+            key = table.key_codec.decode(key_data)
+            if type(data) is list:
+                old = table.rows.get(key, ABSENT)
+                data = None if old is ABSENT else patched(table.row_codec.encode_accepted(old), data)
+                if data is None:
+                    self._fits = False
+                    continue
+            if data is None:
+                change = table.name, key, table.put_accepted(key, ABSENT), ABSENT
+            else:
+                row = table.row_codec.decode(data)
+                change = table.name, key, table.put_accepted(key, row, len(key_data) + len(data)), row
+            untrack(change)
+            changes.append(change)
+        return changes
+
+    def _table_named(self, name: str) -> Table[Any, Any]:
+        runner = self._runner
+        if (table := runner.tables.find(name)) is not None:
+            return table
+        fsm = runner.wake(name.rpartition("/")[0])
+        if isinstance(fsm, Unknown):
+            runner.tables.add(fsm.table(name))
+        if (table := runner.tables.find(name)) is None:
+            raise PluginMissing(f"the log has rows of the table {name}, which this process lacks")
+        return table
+
+    def _report(self, effects: Effects) -> None:
+        runner, outcomes = self._runner, self._answers.outcomes
+        last_id, answers = 0, {}
+        for session_id, sequence, kind, data in effects.outcomes if self._fits else ():
+            if session_id != last_id:
+                last_id, session = session_id, runner.sessions.get(session_id)
+                answers = {} if session is None else session.answers
+            outcomes.append(
+                Outcome(session_id, sequence, KINDS[kind], answers[sequence].data if data is None else data)
+            )
+        self._session_runner.events += [SessionEvent(*event) for event in effects.events]
+        for explanation in effects.explanations:
+            runner.explanations.keep(*explanation)
+        runner.quota_refusals += effects.metrics[0]
+        runner.evicted_records += effects.metrics[1]
