@@ -30,7 +30,7 @@ from tauraft.server.state_machine.replay.edits import omission
 from tauraft.server.state_machine.sessions.request_ledger import KEY_BYTES, Record, RequestLedger, in_batches
 from tauraft.server.state_machine.sessions.store import Session
 from tauraft.server.state_machine.unknown import Unknown
-from tauraft.server.state_machine.upgrades.plugin_schemas import schema_bytes
+from tauraft.server.state_machine.upgrades.plugin_schemas import required_digest, schema_bytes
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft.util.names import SYSTEM
@@ -212,6 +212,7 @@ class ImageReader:
         does a member that was rolled back (SAFETY 94).
         """
         old, registry = self._fsms.get(name), self._registry
+        digest = required_digest(name, digest, self._header.versions[SYSTEM])
         is_optional = registry.keeps_unknown or self._header.versions[SYSTEM] >= levels.ROLLS_BACK
         if old is None or isinstance(old, Unknown) or (is_optional and not registry.can_run(name, version, digest)):
             return

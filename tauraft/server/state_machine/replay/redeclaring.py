@@ -23,7 +23,7 @@ from tauraft.server.state_machine.image import PreparedState
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.tables import StoredSchema
 from tauraft.server.state_machine.upgrades.pending_work import commands_of
-from tauraft.server.state_machine.upgrades.plugin_schemas import schema_bytes
+from tauraft.server.state_machine.upgrades.plugin_schemas import answer_schema_bytes, required_digest, schema_bytes
 from tauraft.util.names import SYSTEM, is_bundled
 
 
@@ -68,7 +68,8 @@ def redeclare(machine: Machine) -> list[str]:
 
 def _redeclare(machine: Machine, fsm: FSM, stored: StoredSchema) -> bool:
     registry, system, tables, name = machine.registry, machine.system, machine.tables, fsm.fsm_name
-    before, active, digest = tables.digest(), system.manifest[name], registry.digest_of(name, fsm.version)
+    before, active = tables.digest(), system.manifest[name]
+    digest = required_digest(name, registry.digest_of(name, fsm.version), machine.level)
     if digest != active.digest and (flaws := registry.flaws.get((name, fsm.version))):
         raise Incompatible(flaws)
     tables.begin()
@@ -95,7 +96,9 @@ def _reads_commands(fsm: FSM, stored: StoredSchema) -> bool:
     """Return whether ``fsm`` reads every form that its commands have had."""
     before: dict[str, Any] = unpack_bytes(stored.schema)
     try:
-        for part, node in unpack_bytes(schema_bytes(type(fsm))).items():
+        for part, node in (
+            unpack_bytes(schema_bytes(type(fsm))) | unpack_bytes(answer_schema_bytes(type(fsm)))
+        ).items():
             if part.startswith("command ") and part in before:
                 check_readable(before[part], node, part)
     except Incompatible:

@@ -33,6 +33,7 @@ from tauraft.server.state_machine.sessions.answers import Answers
 from tauraft.server.state_machine.tables import ActiveVersion, Migration, Trial
 from tauraft.server.state_machine.upgrades import pending_work
 from tauraft.server.state_machine.upgrades.pending_work import NotYet
+from tauraft.server.state_machine.upgrades.plugin_schemas import required_digest
 from tauraft.server.state_machine.upgrades.rows import UpgradeWork, convert_rows, share_tables
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.util.names import SYSTEM
@@ -172,7 +173,8 @@ class Activation:
             self.note_failed(command, type(error).__name__ if is_named else failure_of(error, RAISED))
             return
         self._tables.writer = SYSTEM
-        self._system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
+        digest = required_digest(name, command.digest, runner.level)
+        self._system.manifest[name] = ActiveVersion(command.version, digest, command.package)
         self._system.trials.pop(name, None)
         self._system.retired.pop(name, None)
         self._system.schemas.pop(name, None)

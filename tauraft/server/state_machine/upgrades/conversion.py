@@ -22,6 +22,7 @@ from tauraft.server.state_machine.upgrades.activation import (
     Activation,
     failure_of,
 )
+from tauraft.server.state_machine.upgrades.plugin_schemas import required_digest
 from tauraft.server.state_machine.upgrades.successor import Successor
 
 
@@ -75,7 +76,7 @@ class Conversion:
         runner.paused = name
         row = Migration(trial.version, trial.digest, command.package, 0, 0, None, trial.number, command.handles_ends)
         self._activation.note_progress(name, row)
-        if not runner.registry.can_run(name, trial.version, trial.digest):
+        if not runner.registry.can_run(name, trial.version, required_digest(name, trial.digest, runner.level)):
             return
         if (error := self._activation.stage(name, trial.version)) is not None:
             self._objection = row.trial, failure_of(error, RAISED)
