@@ -148,17 +148,17 @@ def test_typed_arguments_still_fail_in_the_logs_of_released_levels(act, text):
     assert "only from cluster level 4 on" in notes[0]
 
 
-def test_log_is_silent_on_followers_and_during_a_replay(caplog):
+def test_a_line_is_logged_once_although_three_members_apply_and_replay_its_entry(caplog):
     calls = []
     plugin = doing(lambda context: calls.append(context.log(logging.WARNING, "sold out")))
     with SimulatedCluster(plugins=[plugin]) as cluster:
         cluster.client().submit(Go())
         cluster.advance(1)
-        assert len(calls) == 3
+        assert len(calls) == 1
         for replica in range(3):
             cluster.kill(replica)
         for replica in range(3):
             cluster.restart(replica)
         cluster.advance(10)
-        assert len(calls) == 6
+        assert len(calls) == 1
     assert caplog.text.count("sold out") == 1
