@@ -38,7 +38,8 @@ class SessionChanges:
             self._order = list(order)
 
     def undo(self) -> None:
-        for session_id, session in self._before.items():
+        # Undo the latest first, because a repeated ``Open`` may have reused the nonce of a session that has just ended.
+        for session_id, session in reversed(self._before.items()):
             if session is None:
                 self._sessions.remove(session_id)
             else:
