@@ -1,7 +1,8 @@
 """Declared indexes, which find the rows of a table by a value that is computed from each row (SAFETY 63).
 
-The entries of an index are the keys ``(value, key of the row)`` of a hidden table. That table is written in the same
-transaction as the indexed table, so rollbacks, snapshots, digests and the quota need no code of their own for indexes.
+The entries of an index are the keys ``(value, key of the row)`` of a hidden table. ``local_indexes`` keeps them for
+third-party plugins from cluster level 8 on. Any other index is *stored*: ``IndexWriter`` writes its entries in the same
+transaction as the indexed table, so they are part of the replicated state.
 """
 
 from __future__ import annotations
@@ -9,8 +10,7 @@ from __future__ import annotations
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
-from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from tauraft.errors import Refused
 from tauraft.fsm.codecs.resolve import has_order, schema_of
@@ -35,26 +35,44 @@ class Index(Generic[T, K, V]):
     key may have. Lookups return ``(key, row)`` pairs of the table, sorted by value and then by key.
 
     ``value_of`` must depend on nothing but the row. If it returns None, or a tuple that contains None, the row is left
-    out of the index. Looking up such a value finds nothing.
+    out of the index. Looking up such a value finds nothing. If the function also needs the key, use ``with_key``.
 
     With ``unique=True``, writing a second row with the same value raises ``Refused`` with the code ``not-unique``. To
     swap the values of two rows, remove one row first, and store it again last.
 
-    Adding, changing or removing an index needs a new version of the state machine.
+    You may add, change or remove an index without a new version, because each member builds it from the rows when it
+    starts. Duplicates that exist by then may stay. If the function raises for an existing row, or returns a wrong type,
+    each lookup raises ``Refused`` with the code ``incomplete-index``, until that row is rewritten or deleted.
     """
 
-    __slots__ = ("_entries", "_table", "_table_name", "_unique", "_value_of")
+    __slots__ = ("_complete_entries", "_table", "_table_name", "_unique", "_value_of")
     # Only the copy that belongs to an instance of the state machine has these.
     _table: Table[K, V]
-    _entries: Table[Any, None]
+    _complete_entries: Callable[[], Table[Any, Any]]
 
     def __init__(self, table: str, value_of: Callable[[V], T | None], *, unique: bool = False) -> None:
         if type(table) is not str or not callable(value_of) or type(unique) is not bool:
             raise TypeError('declare an index with the name of a table and a function: Index("jobs", lambda job: ...)')
-        self._table_name, self._value_of, self._unique = table, value_of, unique
+        self._table_name, self._unique = table, unique
+        self._value_of: Callable[[K, V], T | None] = lambda key, row: value_of(row)
+
+    @classmethod
+    def with_key(cls, table: str, value_of: Callable[[K, V], T | None], *, unique: bool = False) -> Index[T, K, V]:
+        """Declare an index whose function takes the key and the row::
+
+            seats: Table[tuple[str, int], Booking]
+            by_guest: Index[tuple[str, str], tuple[str, int], Booking] = Index.with_key(
+                "seats", lambda key, booking: (key[0], booking.guest)
+            )
+
+        The index works like any other.
+        """
+        index = cls(table, cast(Any, value_of), unique=unique)
+        index._value_of = value_of
+        return index
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self._complete_entries())
 
     def __contains__(self, value: T | None) -> bool:
         return self.get(value) is not None
@@ -65,7 +83,7 @@ class Index(Generic[T, K, V]):
 
     def find(self, value: T | None, *, reverse: bool = False) -> Iterator[tuple[K, V]]:
         """Iterate over the ``(key, row)`` pairs with this value."""
-        return iter(()) if _is_left_out(value) else self._rows((value,), (value, BEYOND), reverse)
+        return iter(()) if is_left_out(value) else self._rows((value,), (value, BEYOND), reverse)
 
     def range(self, low: T | None = None, high: T | None = None, *, reverse: bool = False) -> Iterator[tuple[K, V]]:
         """Iterate over the ``(key, row)`` pairs with ``low <= value < high``. None means unbounded."""
@@ -73,7 +91,7 @@ class Index(Generic[T, K, V]):
 
     def under(self, *first: Any, reverse: bool = False) -> Iterator[tuple[K, V]]:
         """Iterate over the ``(key, row)`` pairs whose value is a tuple that starts with ``first``."""
-        return iter(()) if _is_left_out(first) else self._rows((first,), ((*first, BEYOND),), reverse, UNDER_ADVICE)
+        return iter(()) if is_left_out(first) else self._rows((first,), ((*first, BEYOND),), reverse, UNDER_ADVICE)
 
     def first(self) -> tuple[K, V] | None:
         """Return the ``(key, row)`` pair with the lowest value, or None if the index is empty."""
@@ -85,12 +103,12 @@ class Index(Generic[T, K, V]):
 
     def count(self, value: T | None) -> int:
         """Return the number of rows with this value, in O(log n)."""
-        return 0 if _is_left_out(value) else self._entries.count((value,), (value, BEYOND))
+        return 0 if is_left_out(value) else self._complete_entries().count((value,), (value, BEYOND))
 
     def _rows(self, low: Any, high: Any, reverse: bool, advice: str = "") -> Iterator[tuple[K, V]]:
-        rows = self._table.rows
+        rows, complete = self._table.rows, self._complete_entries()
         try:
-            entries = self._entries.range(low, high, reverse=reverse)
+            entries = complete.range(low, high, reverse=reverse)
         except TypeError as error:
             if advice:
                 error.add_note(advice)
@@ -100,11 +118,11 @@ class Index(Generic[T, K, V]):
             yield key, rows[key]
 
 
-def _is_left_out(value: Any) -> bool:
+def is_left_out(value: Any) -> bool:
     """Return whether ``value`` is or contains None, at a cluster level where that is no error."""
     if value is None:
         return not BELOW_LEVEL_5.get()
-    return isinstance(value, tuple) and any(map(_is_left_out, value))
+    return isinstance(value, tuple) and any(map(is_left_out, value))
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,29 +168,38 @@ def resolve_index(
     return DeclaredIndex(declared, table, declared._unique, value_hint, schema, tables[table])
 
 
-class IndexWriter:
-    """Keeps the hidden table ``entries`` in step with the rows of ``table``."""
+def entries_table(name: str, index: DeclaredIndex, owner: str) -> Table[Any, Any]:
+    """Return an empty table for the entries of the index ``name``. Only such a table has a dot in its short name."""
+    key_hint: Any = tuple[index.value_hint, index.table_hints[0]]  # type: ignore[name-defined]
+    entries: Table[Any, None] = Table(owner, f"{index.table}.{name}", key_hint, None)
+    entries.is_hidden = True
+    return entries
 
-    def __init__(self, name: str, index: DeclaredIndex, table: Table[Any, Any], entries: Table[Any, None]) -> None:
-        self.name, self.table, self.entries = name, table, entries
+
+def not_unique(name: str, index: DeclaredIndex, value: Any) -> Refused:
+    return Refused("not-unique", f"another row of {index.table} has the value {value!r:.100} in the index {name}")
+
+
+class IndexWriter:
+    """Keeps the hidden table ``entries`` of a stored index in step with the rows of ``table``."""
+
+    def __init__(self, name: str, index: DeclaredIndex, table: Table[Any, Any]) -> None:
+        self.name, self.table, self.entries = name, table, entries_table(name, index, table.owner)
         self._index, self._function = index, index.declared._value_of
 
-    @classmethod
-    def empty(cls, name: str, index: DeclaredIndex, table: Table[Any, Any]) -> IndexWriter:
-        key_hint: Any = tuple[index.value_hint, index.table_hints[0]]  # type: ignore[name-defined]
-        entries: Table[Any, None] = Table(table.owner, f"{index.table}.{name}", key_hint, None)
-        entries.is_hidden = True
-        return cls(name, index, table, entries)
+    def for_table(self, table: Table[Any, Any]) -> IndexWriter:
+        """Return an empty index with the same declaration, for another table of the same types."""
+        return IndexWriter(self.name, self._index, table)
 
     def reader(self) -> Index[Any, Any, Any]:
         """Return the object through which the state machine's handlers use the index."""
         reader = copy(self._index.declared)
-        reader._table, reader._entries = self.table, self.entries
+        reader._table, reader._complete_entries = self.table, lambda: self.entries
         return reader
 
     def replace(self, key: Any, old: Any, new: Any) -> None:
         """Update the entry for ``key``, whose row changes from ``old`` to ``new``. Either may be ``ABSENT``."""
-        before, value = self._stored_entry(key, old), None if new is ABSENT else self._value_of(new)
+        before, value = self._stored_entry(key, old), None if new is ABSENT else self._value_of(key, new)
         if before is not None:
             if before[0] == value:
                 return
@@ -183,10 +210,7 @@ class IndexWriter:
         entries[entry] = None  # this checks the value's type, before it is compared with others
         never_collect(entry)
         if self._index.is_unique and entries.count((value,), (value, BEYOND)) > 1:
-            raise Refused(
-                "not-unique",
-                f"another row of {self._index.table} has the value {value!r:.100} in the index {self.name}",
-            )
+            raise not_unique(self.name, self._index, value)
 
     def size_of(self, key: Any, row: Any) -> int:
         """Return the size that the entry of a stored row counts towards the quota."""
@@ -195,25 +219,14 @@ class IndexWriter:
 
     def matches_rows(self) -> bool:
         """Return whether the index function still gives the value of each stored entry. This reads all entries."""
-        return all(self._value_of(self.table.rows[key]) == value for value, key in self.entries.rows)
+        return all(self._value_of(key, self.table.rows[key]) == value for value, key in self.entries.rows)
 
-    def fits(self, rows: dict[Any, Any], entries: dict[Any, None], max_rows: int) -> bool:
-        """Return whether the index function gives ``entries`` for ``rows``, judging by up to ``max_rows`` of each."""
-
-        def sample(found: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-            # The plain dict skips items much faster than its sorted subclass does.
-            return islice(dict.items(found), 0, None, -(-len(found) // max_rows) or 1)
-
-        return all(
-            (value := self._value_of(row)) is None or (value, key) in entries for key, row in sample(rows)
-        ) and all(self._value_of(rows[key]) == value for (value, key), _ in sample(entries))
-
-    def _value_of(self, row: Any) -> Any:
-        value = self._function(row)
-        return None if _is_left_out(value) else value
+    def _value_of(self, key: Any, row: Any) -> Any:
+        value = self._function(key, row)
+        return None if is_left_out(value) else value
 
     def _stored_entry(self, key: Any, row: Any) -> tuple[Any, Any] | None:
-        value = None if row is ABSENT else self._value_of(row)
+        value = None if row is ABSENT else self._value_of(key, row)
         if value is None:
             return None
         if (value, key) not in self.entries.rows:
@@ -225,7 +238,7 @@ class IndexWriter:
 
 
 class TableIndexes:
-    """All indexes of one table. The table calls ``replace`` before each change of a row."""
+    """All stored indexes of one table. The table calls ``replace`` before each change of a row."""
 
     def __init__(self, writers: list[IndexWriter]) -> None:
         self._writers = writers

@@ -67,9 +67,9 @@ def assert_in_step(replica):
     assert list(fsm.by_alias.range()) == sorted(named, key=lambda pair: pair[1].alias)
 
 
-@pytest.fixture
-def replica():
-    replica = Harness(Jobs)
+@pytest.fixture(params=[levels.PREVIOUS, levels.NEWEST], ids=["stored", "local"])
+def replica(request):
+    replica = Harness(Jobs, level=request.param)
     act(replica, lambda fsm: fsm.jobs.update({1: Job("bo", 2, "x"), 2: Job("al", 5), 3: Job("bo", 1), 4: Job("bo", 2)}))
     return replica
 
@@ -151,7 +151,8 @@ def test_entries_count_in_the_quota_but_are_no_changes_for_watches(replica):
         act(replica, lambda fsm: fsm.jobs.__setitem__(5, Job("o" * 2_000)))  # the row alone would fit
 
 
-def test_an_index_function_that_was_edited_is_named(replica):
+@pytest.mark.parametrize("replica", [levels.PREVIOUS], indirect=True)
+def test_the_edited_function_of_a_stored_index_is_named(replica):
     table = replica.fsm(Jobs).jobs
     table.rows[1] = Job("edited")  # as if the function had given another value for the stored row
     seen = []
@@ -190,6 +191,20 @@ def test_none_is_in_no_index_from_level_5_and_fails_the_command_before(action):
     assert not replica.machine.warnings
 
 
+@pytest.mark.parametrize("level", [levels.PREVIOUS, levels.NEWEST])
+def test_only_a_function_that_is_declared_with_key_gets_the_key(level):
+    class Keyed(Jobs):
+        by_parity: Index[tuple[int, str], int, Job] = Index.with_key("jobs", lambda key, job: (key % 2, job.owner))
+        by_rank: Index[int, int, Job] = Index("jobs", lambda job, offset=10: job.rank + offset)
+
+    replica = Harness(Keyed, level=level)
+    act(replica, lambda fsm: fsm.jobs.update({1: Job("bo"), 2: Job("bo"), 3: Job("al"), 5: Job("cy")}))
+    act(replica, lambda fsm: fsm.jobs.pop(5))
+    replica.restore()
+    assert keys(replica.fsm(Keyed).by_parity.under(1)) == [3, 1]
+    assert keys(replica.fsm(Keyed).by_rank.find(10)) == [1, 2, 3]
+
+
 def test_two_rows_swap_their_unique_values_if_one_is_removed_first(replica):
     def swap(fsm):
         first, second = fsm.jobs.pop(1), fsm.jobs[2]
@@ -199,34 +214,6 @@ def test_two_rows_swap_their_unique_values_if_one_is_removed_first(replica):
     act(replica, lambda fsm: fsm.jobs.update({2: Job("al", 5, "y")}))
     act(replica, swap)
     assert keys(replica.fsm(Jobs).by_alias.range()) == [2, 1]
-
-
-def reload_with(replica, function):
-    class Edited(Jobs):
-        by_alias: Index[str, int, Job] = Index("jobs", function, unique=True)
-
-    replica.registry = Registry([Edited])
-    replica.restore()
-
-
-@pytest.mark.parametrize(
-    "function",
-    [lambda job: job.alias and job.alias.upper(), lambda job: job.alias or "-", lambda job: None, lambda job: 1 / 0],
-    ids=["other values", "more rows", "fewer rows", "raises"],
-)
-def test_a_snapshot_loads_with_a_warning_that_names_an_edited_index(replica, function):
-    reload_with(replica, function)
-    (warning,) = replica.machine.warnings
-    assert warning.startswith(f"the index by_alias of {NAME} version 1 does not fit")
-
-
-def test_loading_checks_a_bounded_sample_from_all_parts_of_a_large_table(replica, monkeypatch):
-    monkeypatch.setattr("tauraft.server.state_machine.replay.edited_indexes.MAX_CHECKED_ROWS", 10)
-    act(replica, lambda fsm: fsm.jobs.update({key: Job("many", key, str(key)) for key in range(200)}))
-    seen = []
-    reload_with(replica, lambda job: seen.append(job.rank) or job.alias)
-    assert (len(seen), replica.machine.warnings) == (20, [])
-    assert min(seen) < 20 and max(seen) >= 180
 
 
 def declare(hint, value=None, base=FSM, tables=None, **options):

@@ -17,6 +17,7 @@ from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.fsm import FSM
+    from tauraft.fsm.local_indexes import LocalIndex
 
 # Keys in the instance's ``__dict__``. They are not valid identifiers, so they cannot collide with a plugin's
 # attributes.
@@ -54,13 +55,13 @@ def use_table(fsm: FSM, name: str, table: Table[Any, Any]) -> None:
     own_tables(fsm)[name] = vars(fsm)[name] = table
 
 
-def own_indexes(fsm: FSM) -> dict[str, IndexWriter]:
+def own_indexes(fsm: FSM) -> dict[str, IndexWriter | LocalIndex]:
     """Return the indexes of a state machine by their names, in the order of their declaration."""
-    indexes: dict[str, IndexWriter] = vars(fsm).get(_INDEXES, {})
+    indexes: dict[str, IndexWriter | LocalIndex] = vars(fsm).get(_INDEXES, {})
     return indexes
 
 
-def use_index(fsm: FSM, writer: IndexWriter) -> None:
+def use_index(fsm: FSM, writer: IndexWriter | LocalIndex) -> None:
     """Install an index as an attribute of ``fsm``. Its table maintains it only after ``attach_indexes``."""
     vars(fsm).setdefault(_INDEXES, {})[writer.name] = writer
     vars(fsm)[writer.name] = writer.reader()
@@ -70,12 +71,14 @@ def attach_indexes(fsm: FSM) -> None:
     """Make each table of ``fsm`` maintain the indexes of this version, in place of those of any other."""
     for table in own_tables(fsm).values():
         writers = [writer for writer in own_indexes(fsm).values() if writer.table is table]
-        table.indexes = TableIndexes(writers) if writers else None
+        stored = [writer for writer in writers if isinstance(writer, IndexWriter)]
+        table.indexes = TableIndexes(stored) if stored else None
+        table.local_indexes = tuple([writer for writer in writers if not isinstance(writer, IndexWriter)])
 
 
 def all_tables(fsm: FSM) -> list[Table[Any, Any]]:
-    """Return the tables of a state machine, followed by the hidden tables that hold the entries of its indexes."""
-    return [*fsm.tables(), *(writer.entries for writer in own_indexes(fsm).values())]
+    """Return the tables of a state machine, followed by the hidden tables with the entries of its stored indexes."""
+    return [*fsm.tables(), *(one.entries for one in own_indexes(fsm).values() if isinstance(one, IndexWriter))]
 
 
 def watch_assignments(fsm: FSM) -> None:

@@ -26,6 +26,7 @@ FREE_VALUES: Final = 8
 VALUE_BYTES: Final = 48  # the size of each further field or item: a Python object and a pointer to it
 
 _SHORT_ARRAY: Final = 0x90  # the first byte of a msgpack array of up to 15 items is this value plus the item count
+_CONTAINERS: Final = frozenset([*range(0x80, 0xA0), *range(0xDC, 0xE0)])  # the first bytes of maps and arrays
 _PLAIN: Final = (type(None), bool, int, float, str, bytes)
 
 
@@ -65,6 +66,8 @@ def is_flat(schema: Schema) -> bool:
 def _extra_values(data: bytes) -> int:
     if len(data) <= FREE_VALUES:
         return 0  # each value takes at least one byte, so data this short has no extra values
+    if data[0] not in _CONTAINERS:
+        return 0
     arrays: list[Any] = []
     maps: list[Any] = []
     msgpack.unpackb(data, list_hook=arrays.append, object_pairs_hook=maps.append, strict_map_key=False)

@@ -83,6 +83,7 @@ def choose(fsm: FSM, context: QueryContext, wanted: Wanted) -> Eviction:
         size_bytes += sum(table.size_of(key, table[key]) for table, key in record)
         # This also runs the functions of indexes, so that they cannot fail later, in ``delete``.
         size_bytes += sum(table.indexes.size_of(key, table[key]) for table, key in record if table.indexes)
+        size_bytes += sum(index.size_of(key, table[key]) for table, key in record for index in table.local_indexes)
         if size_bytes >= wanted.size_bytes:
             break
     return Eviction(tuple(rows), records, size_bytes)

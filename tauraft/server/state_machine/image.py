@@ -21,16 +21,21 @@ from tauraft.fsm import FSM, Table
 from tauraft.fsm.declarations.attributes import all_tables
 from tauraft.fsm.tables import MODULUS, STAGED, LoadedRows, rows_hash
 from tauraft.fsm.tables.loading import RowLoader, batches
+from tauraft.fsm.tables.undeclared import undeclared_table
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.records import dataclass
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.catalog import Dormant
-from tauraft.server.state_machine.replay.edited_indexes import edited_indexes
+from tauraft.server.state_machine.effects.indexing import (
+    build_from_snapshot,
+    is_replaced_by_local_index,
+    with_indexes_of_level,
+)
 from tauraft.server.state_machine.replay.edits import omission
 from tauraft.server.state_machine.sessions.request_ledger import KEY_BYTES, Record, RequestLedger, in_batches
 from tauraft.server.state_machine.sessions.store import Session
 from tauraft.server.state_machine.unknown import Unknown
-from tauraft.server.state_machine.upgrades.plugin_schemas import required_digest, schema_bytes
+from tauraft.server.state_machine.upgrades.plugin_schemas import is_editable, required_digest, schema_bytes
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft.util.names import SYSTEM
@@ -184,6 +189,8 @@ class ImageReader:
         self._schemas: dict[str, bytes] = {}  # the stored schemas that have been read, by plugin
         # A plugin that was edited is refused only once its stored schema has been read, so that the error names the edit.
         self._edited: tuple[str, int, bytes, str] | None = None
+        self._level = self._header.versions.get(SYSTEM, levels.OLDEST)
+        self._undeclared: list[Table[Any, Any]] = []
         self._successor: Successor | None = None
         for name, version, plugin_digest, package in self._header.active:
             if version != self._header.versions[name]:
@@ -196,14 +203,13 @@ class ImageReader:
                 self._edited = name, version, plugin_digest, package
             else:
                 registry.must_run(name, version, plugin_digest, package)
-                self._fsms[name] = registry.make_lazily(name, version)
+                self._fsms[name] = with_indexes_of_level(registry.make_lazily(name, version), self._level)
         tables = [*self._system.tables(), *self._plugins_tables()]
         self._known = {table.name for table in tables}
         self._loader = RowLoader(tables)
         self._sessions: list[Session] = []
         self._requests: list[Record] = []
         self._hashes_left_out = 0
-        self._undecoded: list[tuple[Unknown, str, Sequence[bytes], Sequence[bytes]]] = []
 
     def _resume_migration(self, name: str, version: int, digest: bytes, package: str) -> None:
         """Prepare the staged tables of the version to which ``name`` is being migrated.
@@ -218,7 +224,7 @@ class ImageReader:
             return
         registry.must_run(name, version, digest, package)
         try:
-            self._successor = Successor(registry.make(name, version), old)
+            self._successor = Successor(with_indexes_of_level(registry.make(name, version), self._level), old)
         except TypeError as error:
             raise _other_migration(name, version, package) from error
 
@@ -240,14 +246,21 @@ class ImageReader:
                             self._requests.append(Record.decode(key, value))
                         else:
                             self._sessions.append(Session.decode(value))
-                elif table.endswith(STAGED) and self._successor is None:
+                elif (table.endswith(STAGED) and self._successor is None) or is_replaced_by_local_index(
+                    table, self._level
+                ):
                     self._hashes_left_out += rows_hash(table, keys, values)
-                elif isinstance(fsm, Unknown):
-                    self._undecoded.append((fsm, table, keys, values))
                 elif table not in self._known and table.endswith(STAGED):
                     raise _other_migration(*self._header.active[-1][:2], self._header.active[-1][3])
                 elif table not in self._known and self._registry.rebuilds_indexes and "." in table.rpartition("/")[2]:
                     self._hashes_left_out += rows_hash(table, keys, values)  # the entries of a removed index
+                elif table not in self._known and (
+                    isinstance(fsm, Unknown) or (fsm and is_editable(owner, self._level))
+                ):
+                    self._undeclared.append(undeclared_table(table))  # SAFETY 116
+                    self._known.add(table)
+                    self._loader.add_tables(self._undeclared[-1:])
+                    self._loader.add(table, keys, values)
                 elif table not in self._known:
                     raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
                 else:
@@ -259,13 +272,9 @@ class ImageReader:
         if self._edited is not None:
             self._registry.must_run(*self._edited)
         header, loaded = self._header, self._loader.finish()
-        for owner, table, keys, values in self._undecoded:
-            for key, row in zip(keys, values, strict=True):
-                owner.add(loaded, table, key, row)
         if not is_digest(loaded.digest + self._hashes_left_out, header.digest):
             raise SnapshotCorrupt("the rows of the snapshot do not match its digest")
-        checked = () if self._registry.rebuilds_indexes else self._fsms.values()
-        warnings = tuple(edited_indexes(checked, loaded, is_sole_member=len(self._meta.membership.all_members()) == 1))
+        build_from_snapshot([*self._fsms.values(), *([self._successor.new] if self._successor else [])], loaded)
         return PreparedState(
             meta=self._meta,
             fsms=self._fsms,
@@ -279,12 +288,11 @@ class ImageReader:
             user_commands=header.user_commands,
             requests=RequestLedger(self._requests),
             successor=self._successor,
-            warnings=warnings,
         )
 
     def _plugins_tables(self) -> list[Table[Any, Any]]:
         staged = [] if self._successor is None else self._successor.staged
-        return [*(table for fsm in self._fsms.values() for table in all_tables(fsm)), *staged]
+        return [*(table for fsm in self._fsms.values() for table in all_tables(fsm)), *self._undeclared, *staged]
 
     def _refuse_edited(
         self, edited: tuple[str, int, bytes, str], table: str, keys: Sequence[bytes], rows: Sequence[bytes]

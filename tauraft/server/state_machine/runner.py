@@ -140,6 +140,14 @@ class Runner:
         quota, migrations = self.system.quotas.rows.get(0), self.system.migrations.rows
         self.quota_bytes = NO_QUOTA if quota is None else quota.size_bytes or NO_QUOTA
         self.paused = next(iter(migrations)) if migrations else ""
+        if self.system.index_sizes.rows or self.tables.index_bytes:
+            self.count_index_sizes()
+
+    def count_index_sizes(self) -> None:
+        """Make the quota count the logged sizes of the local indexes. Call this after those rows have changed."""
+        tables, size_bytes = self.tables, sum(dict.values(self.system.index_sizes.rows))
+        tables.size_bound += max(0, size_bytes - tables.index_bytes)
+        tables.index_bytes = size_bytes
 
     def wake(self, name: str) -> FSM | None:
         """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.

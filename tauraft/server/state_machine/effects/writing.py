@@ -9,6 +9,7 @@ from tauraft.errors import PluginMissing
 from tauraft.fsm import Table
 from tauraft.fsm.tables import ABSENT, Change
 from tauraft.fsm.tables.uncollected import untrack
+from tauraft.fsm.tables.undeclared import undeclared_table
 from tauraft.server.state_machine.batch import Batch
 from tauraft.server.state_machine.change_log import RevisionChanges
 from tauraft.server.state_machine.effects.format import Effects, EncodedRow
@@ -19,7 +20,7 @@ from tauraft.server.state_machine.sessions.changes import KINDS, write_change
 from tauraft.server.state_machine.sessions.request_ledger import Record
 from tauraft.server.state_machine.sessions.session_runner import SessionRunner
 from tauraft.server.state_machine.sessions.store import Outcome, Sender, SessionEvent
-from tauraft.server.state_machine.unknown import Unknown
+from tauraft.util.names import is_bundled
 
 
 class EffectsWriter:
@@ -96,12 +97,12 @@ class EffectsWriter:
         runner = self._runner
         if (table := runner.tables.find(name)) is not None:
             return table
-        fsm = runner.wake(name.rpartition("/")[0])
-        if isinstance(fsm, Unknown):
-            runner.tables.add(fsm.table(name))
-        if (table := runner.tables.find(name)) is None:
+        owner = name.rpartition("/")[0]
+        if runner.wake(owner) is None or (is_bundled(owner) and runner.tables.find(name) is None):
             raise PluginMissing(f"the log has rows of the table {name}, which this process lacks")
-        return table
+        if runner.tables.find(name) is None:
+            runner.tables.add(undeclared_table(name))  # SAFETY 116
+        return runner.tables[name]
 
     def _report(self, effects: Effects) -> None:
         runner, outcomes = self._runner, self._answers.outcomes

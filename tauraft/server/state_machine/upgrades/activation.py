@@ -25,6 +25,8 @@ from tauraft.fsm.declarations.attributes import all_tables, attach_indexes
 from tauraft.fsm.wording import worded
 from tauraft.protocol.system import Activate, Tick
 from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.effects.indexing import local_indexes, with_indexes_of_level
+from tauraft.server.state_machine.effects.undeclared_tables import kept_by, why_rows_are_in_the_way
 from tauraft.server.state_machine.handlers.context import AnswerContext
 from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import Raised, Runner
@@ -166,6 +168,7 @@ class Activation:
         runner.revision += 1
         first = runner.revision
         runner.trace.note_run(name)
+        before = [table for table in self._tables if table.owner == name and not table.is_staged]
         error = self.upgrade(name, command.version)
         if error is not None:
             # The exception's class may differ between Python versions and between releases of the plugin.
@@ -192,7 +195,8 @@ class Activation:
                 self._notifications.tell_missed(runner.fsms[name])
                 runner.paused = paused
             kept = set(map(id, self._tables))
-            self.on_dropped([table for table in all_tables(old) if id(table) not in kept])
+            unused = set(local_indexes([old])) - set(local_indexes([runner.fsms[name]]))
+            self.on_dropped([*(table for table in before if id(table) not in kept), *(one.entries for one in unused)])
         self._answers.deliver_effects()
 
     def note_failed(self, command: Activate, error: str) -> None:
@@ -216,9 +220,12 @@ class Activation:
 
         def run() -> Successor:
             successor = Successor(self._make(name, version), runner.fsms[name])
+            if why_not := why_rows_are_in_the_way(successor.new, self._tables, is_trial=self.is_trial):
+                raise TypeError(why_not)
             # If the version has an ``upgrade`` method, that may still replace the timers.
             if isinstance(version, int) and type(successor.new).upgrade is FSM.upgrade:
                 pending_work.check_commands(successor.new, successor.old, self._system, self._sessions, self._registry)
+            successor.build_local_indexes(self._tables.report_progress, is_checked=self.is_trial)
             return successor
 
         result = runner.attempt(runner.monitor.call, name, "upgrade", run)
@@ -309,11 +316,12 @@ class Activation:
         if successor is not None:
             fresh = successor.new
         elif old is None and isinstance(version, int):
-            fresh = self._registry.make_lazily(name, version)
+            fresh = with_indexes_of_level(self._registry.make_lazily(name, version), runner.level)
         else:
             fresh = self._make(name, version)
             conversions = [] if old is None else share_tables(fresh, old, runner.level)
-        self._tables.consist_of([*(table for table in self._tables if table.owner != name), *all_tables(fresh)])
+        others = [table for table in self._tables if table.owner != name]
+        self._tables.consist_of([*others, *kept_by(fresh, self._tables), *all_tables(fresh)])
         runner.fsms[name] = fresh
         if old is None:
             return
@@ -334,7 +342,8 @@ class Activation:
             )
 
     def _make(self, name: str, version: int | type[FSM]) -> FSM:
-        return self._registry.make(name, version) if isinstance(version, int) else version()
+        fsm = self._registry.make(name, version) if isinstance(version, int) else version()
+        return with_indexes_of_level(fsm, self._runner.level)
 
     def _reported(self, raised: Raised) -> BaseException:
         error = raised.release()

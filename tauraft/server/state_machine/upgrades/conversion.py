@@ -12,6 +12,7 @@ from functools import partial
 
 from tauraft.fsm.tables import MODULUS
 from tauraft.protocol.system import AbandonUpgrade, Activate, BeginMigration, ContinueMigration
+from tauraft.server.state_machine.effects.indexing import local_bytes
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.tables import Migration, Trial
 from tauraft.server.state_machine.upgrades.activation import (
@@ -116,6 +117,7 @@ class Conversion:
         successor = runner.successor
         assert row is not None and successor is not None
         context, before_bytes = runner.context, tables.size_bytes()
+        old_index_bytes = local_bytes([successor.old])
         context.index, context.term, context.proposer = index, term, proposer
         context.now_ns = runner.now_ns
         tables.consist_of([table for table in tables if not table.is_staged])
@@ -123,6 +125,7 @@ class Conversion:
             runner.revision += 1
             error = self._activation.upgrade(runner.paused, row.version, is_rehearsal=True)
             after_bytes = tables.size_bytes() + tables.growth().size_bytes
+        after_bytes += local_bytes([successor.new]) - old_index_bytes
         runner.handlers.clear()
         # The tables stay even after a failure, because the next leader may succeed before it hears the objection.
         runner.successor = successor

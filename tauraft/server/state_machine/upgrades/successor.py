@@ -27,6 +27,7 @@ from tauraft.fsm.declarations.attributes import (
 )
 from tauraft.fsm.declarations.migrations import DeclaredMigration
 from tauraft.fsm.indexes import IndexWriter
+from tauraft.fsm.local_indexes import LocalIndex
 from tauraft.fsm.tables import ABSENT, TableSet
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.upgrades.rows import convert_row, migrations_from, why_not_after
@@ -60,6 +61,7 @@ class Successor:
         sources, targets = {one.source for one in migrations}, {one.target for one in migrations}
         self._migrated = {name: before[name] for name in sources}
         self._has_written: set[str] = set()  # the old tables whose passes have written something in this process
+        self._unbuilt: list[LocalIndex] = []
         conversions = []
         for name, hints in new.table_hints.items():
             if name not in before or name in new.drops or name in sources:
@@ -96,10 +98,23 @@ class Successor:
             if declared_indexes(old).get(name) == index:
                 use_index(new, own_indexes(old)[name])
             else:
-                writer = IndexWriter.empty(name, index, table)
+                writer = own_indexes(new)[name].for_table(table)
                 use_index(new, writer)
-                passes.append(_Pass(table, partial(_add_entry, writer)))
+                if isinstance(writer, LocalIndex):
+                    self._unbuilt.append(writer)
+                else:
+                    passes.append(_Pass(table, partial(_add_entry, writer)))
         return passes
+
+    def build_local_indexes(self, on_progress: Callable[[], object], *, is_checked: bool) -> None:
+        """Build the new local indexes of the shared tables.
+
+        They get no pass, because the position of a migration must not depend on the indexes of this member's code.
+        """
+        for index in self._unbuilt:
+            index.build(index.table.rows, on_progress)
+            if is_checked:
+                index.check_all()
 
     @property
     def total_rows(self) -> int:

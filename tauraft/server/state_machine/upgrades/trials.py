@@ -37,6 +37,7 @@ from tauraft.fsm.tables import FrozenView, take_apart
 from tauraft.protocol.system import TryVersion, VersionTried
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
+from tauraft.server.state_machine.effects.indexing import local_bytes, local_indexes
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.sessions.store import Session
 from tauraft.server.state_machine.tables import Trial
@@ -251,11 +252,11 @@ class _Copy:
         Yield None after each step, and finally ``(state digest, "")`` on success, or ``(b"", error text)`` on failure.
         """
         self.add(rows)
-        before_bytes = self._machine.tables.size_bytes()
+        before_bytes = self._size_bytes()
         try:
             error = yield from self._upgrade()
             if error is None:
-                error = self._why_no_space(self._machine.tables.size_bytes() - before_bytes)
+                error = self._why_no_space(self._size_bytes() - before_bytes)
         except MemoryError as too_much:  # a copy that does not fit into memory must not stop the replica
             error = too_much
         if error is None:
@@ -264,6 +265,9 @@ class _Copy:
             trace = None if type(error) is NotYet else error
             _log.warning("%s version %d cannot be activated: %s", self.name, self.version, _said(error), exc_info=trace)
             yield b"", _said(error)
+
+    def _size_bytes(self) -> int:
+        return self._machine.tables.size_bytes() + local_bytes(self._machine.active_fsms())
 
     def _why_no_space(self, added_bytes: int) -> NotYet | None:
         if self._free_bytes is None or added_bytes <= self._free_bytes:  # SAFETY 95
@@ -325,6 +329,10 @@ class _Copy:
                 error = error or (yield from self._migrate(fsm)) or machine.activation.upgrade(self.name, fsm)
                 work = machine.activation.upgrade_work.get((self.name, fsm.version), UpgradeWork())
                 found.append(Skipped(fsm, work, "" if error is None else _said(error)))
+        # The undo has reached only the indexes of the last version.
+        for index in local_indexes(machine.active_fsms()[:1]) if versions else ():
+            index.clear()
+            index.build(index.table.rows)
         return found
 
     def large_tables(self) -> list[Table[Any, Any]]:

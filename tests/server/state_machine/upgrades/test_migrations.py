@@ -12,7 +12,7 @@ from tauraft.errors import PluginMissing
 from tauraft.fsm import FSM, Command, Index, Table, Ticket, applies, migrates
 from tauraft.fsm.declarations.attributes import declared_migrations
 from tauraft.protocol.system import Retire, SetQuota, Suspend
-from tauraft.server.state_machine import Machine, Registry
+from tauraft.server.state_machine import Machine, Registry, levels
 from tauraft.server.state_machine.upgrades import activation
 from tauraft.server.state_machine.upgrades.rows import why_not_after
 from tauraft.server.state_machine.upgrades.successor import PORTION_ROWS
@@ -72,7 +72,7 @@ def test_the_garbage_collector_walks_neither_the_old_table_nor_the_new_index_dur
     activate(replica, Second)
     replica.advance(PORTION_S)
     successor = replica.machine.successor
-    old, entries = successor.old.notes.rows, successor.new.by_author._entries.rows
+    old, entries = successor.old.notes.rows, successor.new.by_author._complete_entries().rows
     assert old and entries
     assert not gc.is_tracked(old) and not gc.is_tracked(entries)
 
@@ -185,7 +185,8 @@ def test_rows_can_move_to_another_table_and_be_summed_up():
     assert dict(fsm.totals) == {"a0": 667, "a1": 667, "a2": 666}
 
 
-def test_a_new_field_or_index_is_added_by_a_batched_migration():
+@pytest.mark.parametrize(("level", "index_rows"), [(levels.PREVIOUS, 2_000), (levels.NEWEST, 0)])
+def test_a_new_field_or_stored_index_is_added_by_a_batched_migration(level, index_rows):
     @dataclass(frozen=True)
     class Longer(Note):
         is_read: bool = False
@@ -196,10 +197,12 @@ def test_a_new_field_or_index_is_added_by_a_batched_migration():
     class Widened(Indexed, version=4, drops=("by_author", "by_text")):
         notes: Table[str, Longer]
 
-    replica = started(Second, Indexed, Widened)
+    replica = started(Second, Indexed, Widened, level=level)
     for fsm in (Second, Indexed, Widened):
         activate(replica, fsm)
-        assert replica.machine.system.migrations[NAME].total == 2_000
+        assert sum(row.total for row in replica.machine.system.migrations.values()) == (
+            index_rows if fsm is Indexed else 2_000
+        )
         finish(replica)
         if fsm is Indexed:
             replica.open().run(Write(7, "new/text"))

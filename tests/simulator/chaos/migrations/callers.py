@@ -191,7 +191,7 @@ class _GatewayCaller(DetachedCaller):
 def check_indexes(fsm: FSM) -> None:
     """Raise unless each index of ``fsm`` equals one that is rebuilt from its table, and is unique if it should be."""
     for name, index in declared_indexes(fsm).items():
-        values = {key: index.declared._value_of(row) for key, row in getattr(fsm, index.table).items()}
+        values = {key: index.declared._value_of(key, row) for key, row in getattr(fsm, index.table).items()}
         rebuilt = sorted((value, key) for key, value in values.items() if value is not None)
         if (stored := list(own_indexes(fsm)[name].entries)) != rebuilt:
             raise AssertionError(f"the index {name} has the entries {stored}, but its table gives {rebuilt}")

@@ -1,0 +1,50 @@
+"""Decides what an upgrade does with the tables that the active version no longer declares (SAFETY 116).
+
+Members may have different code for the active version, so the switch to the next version must not depend on which of
+them declare a table. It deletes such a table only if ``drops=`` names it. The trial, which is never replayed, also
+refuses a version that would leave rows behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from tauraft.fsm import FSM, Table
+
+
+def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
+    """Return the plugin's undeclared tables that have rows, and that the version ``new`` does not drop."""
+    return [
+        table
+        for table in tables
+        if not table.is_declared and table.owner == new.fsm_name and table.rows and _name_of(table) not in new.drops
+    ]
+
+
+def why_rows_are_in_the_way(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]], *, is_trial: bool) -> str:
+    """Return why undeclared rows keep ``new`` from becoming the active version, or an empty string."""
+    for name in sorted(map(_name_of, kept_by(new, tables))):
+        if is_trial or name in new.table_hints:
+            return (
+                f"the table {name} has rows, but the active version does not declare it; declare the table in that "
+                f"version again, or discard its rows with drops=({name!r},)"
+            )
+    return ""
+
+
+def table_warnings(fsms: Iterable[FSM], tables: Iterable[Table[Any, Any]]) -> Iterator[str]:
+    """Yield a warning for each table with rows that this process cannot read."""
+    versions = {fsm.fsm_name: fsm.version for fsm in fsms}
+    for table in tables:
+        if not table.is_declared and table.rows:
+            name, count = _name_of(table), len(table)
+            yield (
+                f"this member's code for {table.owner} lacks the table {name}, and keeps its {count:,} "
+                f"row{'s' * (count != 1)} unread. If the table is new, deploy its code here. If it was removed for good, "
+                f"delete the rows with drops=({name!r},) in a new version {versions[table.owner] + 1} of the plugin"
+            )
+
+
+def _name_of(table: Table[Any, Any]) -> str:
+    return table.name.rpartition("/")[2]
