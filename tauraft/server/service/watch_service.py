@@ -277,6 +277,13 @@ class WatchService:
         message, before, codecs = watcher.message, watcher.codecs, (table.key_codec, table.row_codec)
         if watcher.is_over or (before is not None and before[0] is codecs[0] and before[1] is codecs[1]):
             return not watcher.is_over
+        if not table.is_declared and message.low != message.high:
+            unordered = errors.InvalidCommand(
+                f"this member's code lacks the table {message.table}, so it cannot order its keys; watch the whole table "
+                "or one key, or watch this range once every member has the code"
+            )
+            self._end(watcher, unordered)
+            return False
         try:
             if before is not None and (message.low or message.high):
                 # The client has encoded its keys for the earlier type, and they may now decode to different keys.
@@ -296,7 +303,7 @@ class WatchService:
         if watcher.index is None:
             watcher.index = self._indexes[message.table] = _TableIndex(table.key_codec)
         watcher.index.add(watcher, watcher.range)
-        if not is_bundled(message.table):
+        if table.is_declared and not is_bundled(message.table):
             layouts = pack_bytes([layout_of(codec.schema) for codec in codecs])
             watcher.link.end.deliver(Response(watcher.number, 0, layouts))
         return not watcher.is_over

@@ -1,10 +1,11 @@
 """An in-memory DuckDB copy of the state and its history. It is created for the first SQL query and never saved.
 
-The database has two tables:
+The database has three tables:
 
 - ``internal.state (view, key, value)`` holds each row of each plugin table, as JSON.
 - ``internal.recent (revision, at, view, key, old, new)`` holds the latest row changes. Older changes are read from the
   *sealed* history files, which are the ones that are full and have been converted to Parquet.
+- ``internal.decoded`` has the same columns. Its changes replace those that other code has recorded (``sql.encoded``).
 
 Users query views of these tables: ``<fsm>_<table>`` for each plugin table, ``history`` for the changes, and any views
 that plugins declare in ``sql_views``.
@@ -34,6 +35,7 @@ from tauraft.limits import MAX_RESULT_BYTES, SQL_MEMORY_BYTES
 from tauraft.protocol.sql_values import pack_rows
 from tauraft.records import dataclass
 from tauraft.server.sql.columns import identifier, literal
+from tauraft.server.sql.encoded import ENCODED
 from tauraft.server.sql.history import HEAD, RESHAPED
 
 if TYPE_CHECKING:
@@ -58,6 +60,7 @@ _TABLES = """
     CREATE SCHEMA internal;
     CREATE TABLE internal.state (view VARCHAR, key VARCHAR, value VARCHAR);
     CREATE TABLE internal.recent (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
+    CREATE TABLE internal.decoded AS FROM internal.recent;
     CREATE TABLE internal.stand (revision UBIGINT, "index" UBIGINT, oldest UBIGINT, oldest_at BIGINT);
     INSERT INTO internal.stand VALUES (0, 0, 0, NULL);
     CREATE TEMP TABLE incoming (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
@@ -76,6 +79,7 @@ _HISTORY = f"""
         CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE key END AS key, CAST(new AS JSON) AS value
     FROM internal.changes WHERE view <> '{RESHAPED}'
 """
+_IS_ENCODED = " OR ".join(f"starts_with(coalesce({one}, ''), '{ENCODED}')" for one in ("key", "old", "new"))
 _RESHAPED_ERROR = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
 
 
@@ -130,6 +134,7 @@ class Database:
         self._views: Mapping[str, str] = {}
         self._short: Mapping[str, str] = {}
         self._owners: Mapping[str, str] = {}
+        self._encoded: duckdb.DuckDBPyConnection | None = None  # the open search of ``next_encoded``
         # Set the time zone globally, because each cursor would otherwise use the host's.
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
         self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
@@ -156,6 +161,32 @@ class Database:
         """Add changes to the history only, because the loaded state already reflects them."""
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO internal.recent {_CHANGES}", {"lines": piece})
+
+    def next_encoded(self, owners: Mapping[str, str]) -> list[tuple[Any, ...]]:
+        """Return the next changes with encoded values, or none at the end. ``owners`` has the plugin of each view.
+
+        Changes from before the plugin's last upgrade are left out, because they had other types.
+        """
+        if self._encoded is None:
+            reshaped = f"SELECT key AS plugin, max(revision) AS since FROM internal.changes WHERE view = '{RESHAPED}'"
+            self._encoded = self._writer.cursor().execute(
+                f"SELECT changes.* FROM internal.changes JOIN (SELECT unnest(?) AS view, unnest(?) AS plugin) USING (view) "
+                f"LEFT JOIN ({reshaped} GROUP BY key) USING (plugin) WHERE revision > coalesce(since, 0) AND ({_IS_ENCODED})",
+                [list(owners), list(owners.values())],
+            )
+        found, size = [], 0
+        while size < _PIECE_BYTES and (change := self._encoded.fetchone()) is not None:
+            found.append(change)
+            size += sum(len(text or "") for text in change[2:])
+        if not found:
+            self._encoded.close()
+            self._encoded = None
+        return found
+
+    def load_decoded(self, lines: bytes) -> None:
+        """Store the replacements for the result of ``next_encoded``. Queries see them after the next ``set_sealed``."""
+        for piece in _pieces(lines):
+            self._writer.execute(f"INSERT INTO internal.decoded {_CHANGES}", {"lines": piece})
 
     def stage_changes(self, lines: bytes) -> None:
         """Store part of a revision's row changes, when there are too many for one call of ``add_changes``.
@@ -195,6 +226,11 @@ class Database:
         if paths:
             listed = ", ".join(literal(f"{self._directory}/{os.path.basename(path)}") for path in paths)
             parts += f" UNION ALL SELECT * FROM read_parquet([{listed}], hive_partitioning = false)"
+        spans = self._writer.execute("SELECT view, min(revision), max(revision) FROM internal.decoded GROUP BY view")
+        if replaced := " OR ".join(
+            f"(view = {literal(view)} AND revision BETWEEN {low} AND {high})" for view, low, high in spans.fetchall()
+        ):
+            parts = f"FROM ({parts}) WHERE NOT (({replaced}) AND ({_IS_ENCODED})) UNION ALL FROM internal.decoded"
         self._writer.execute("BEGIN TRANSACTION")
         self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [sealed_up_to])

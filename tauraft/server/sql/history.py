@@ -12,7 +12,8 @@ changed row, with tabs between the fields::
     change:  revision  time  view  key         old     new
 
 Times are in microseconds. ``key``, ``old`` and ``new`` are JSON, and ``old`` or ``new`` is empty if the row did not
-exist. ``crc32c`` covers the whole block. ``open`` discards a torn or damaged block, and everything after it.
+exist. ``sql.encoded`` describes the values that the member's code could not read. ``crc32c`` covers the whole block.
+``open`` discards a torn or damaged block, and everything after it.
 
 A header names the last revision that has been written completely. Suppose that revision 8 needs three blocks, which
 always go into the same file. Their headers then say 7, 7 and 8. The first two blocks are *unfinished*, and ``open``

@@ -7,7 +7,7 @@ describes the format of a line, and ``sql.columns`` the JSON in it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 from tauraft.fsm.declarations.shapes import view_name
 from tauraft.fsm.tables import ABSENT, Change
 from tauraft.limits import MIB
-from tauraft.server.sql.columns import TableShape, any_to_json
+from tauraft.server.sql.columns import TableShape, ToJSON, any_to_json
+from tauraft.server.sql.encoded import encoded_to_json
 from tauraft.server.sql.history import RESHAPED
 from tauraft.server.state_machine import RevisionChanges
 from tauraft.util.names import SYSTEM
@@ -38,8 +39,13 @@ class Block(NamedTuple):
     last: RevisionChanges | None
 
 
-def change_blocks(frames: Iterable[RevisionChanges], shapes: Mapping[str, TableShape]) -> Iterator[Block]:
-    """Yield the history lines of ``frames`` in blocks, with one line for each plugin row that changed in a revision."""
+def change_blocks(
+    frames: Iterable[RevisionChanges], shapes: Mapping[str, TableShape], undeclared: Container[str] = ()
+) -> Iterator[Block]:
+    """Yield the history lines of ``frames`` in blocks, with one line for each plugin row that changed in a revision.
+
+    The keys and rows of the tables in ``undeclared`` are bytes, and stay encoded.
+    """
     # The fields are joined only once, because each copy of a large value's text takes megabytes.
     fields: list[bytes] = []
     size = 0
@@ -72,9 +78,8 @@ def change_blocks(frames: Iterable[RevisionChanges], shapes: Mapping[str, TableS
                 yield take(None)
             shape = shapes.get(table)
             view = view_name(table) if shape is None else shape.view
-            key_to_json, row_to_json = (
-                (any_to_json, any_to_json) if shape is None else (shape.key_to_json, shape.row_to_json)
-            )
+            untyped: ToJSON = encoded_to_json if table in undeclared else any_to_json
+            key_to_json, row_to_json = (untyped, untyped) if shape is None else (shape.key_to_json, shape.row_to_json)
             previous, before = written.get((table, key), (ABSENT, b""))
             if previous is not old:
                 before = b"" if old is ABSENT else _json(row_to_json, old).encode()

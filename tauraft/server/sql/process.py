@@ -69,6 +69,8 @@ _WRITES: Final = frozenset(
     {
         "load_rows",
         "load_changes",
+        "next_encoded",
+        "load_decoded",
         "stage_changes",
         "add_changes",
         "set_oldest",
@@ -274,6 +276,13 @@ class DatabaseProcess:
 
     def load_changes(self, lines: bytes) -> None:
         self._write("load_changes", lines)
+
+    def next_encoded(self, owners: Mapping[str, str]) -> list[tuple[Any, ...]]:
+        found: list[tuple[Any, ...]] = self._write("next_encoded", dict(owners))
+        return found
+
+    def load_decoded(self, lines: bytes) -> None:
+        self._write("load_decoded", lines)
 
     def stage_changes(self, lines: bytes) -> None:
         self._write("stage_changes", lines)

@@ -47,6 +47,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.protocol.sql_values import from_wire
 from tauraft.records import dataclass
 from tauraft.server.sql.columns import TableShape, describe_table
+from tauraft.server.sql.encoded import decoded_lines
 from tauraft.server.sql.history import HistoryEnd, HistoryFiles
 from tauraft.server.sql.lines import change_blocks, reshaped_by, state_blocks
 from tauraft.server.state_machine import Machine, RevisionChanges, levels
@@ -104,6 +105,7 @@ class _Batch:
     changes: int
     new_bytes: int
     old_bytes: int
+    undeclared: frozenset[str]  # the tables that this code lacks
 
 
 class _Postponed(Exception):
@@ -251,16 +253,17 @@ class Recorder:
         if machine.generation != self._generation:
             self._gap(stand)
         totals = self._changes, self._new_bytes, self._old_bytes
-        batch = _Batch(self._segments, stand, self.shapes(), self._short_names(), machine.now_ns, *totals)
+        undeclared = frozenset([table.name for table in machine.tables if not table.is_declared])
+        batch = _Batch(self._segments, stand, self.shapes(), self._short_names(), machine.now_ns, *totals, undeclared)
         self._segments = [_Segment()]
         self._changes = self._new_bytes = self._old_bytes = 0
         return batch
 
     def shapes(self) -> dict[str, TableShape]:
-        """Return the SQL description of each plugin table, by table name, except for hidden tables."""
+        """Return the SQL description of each plugin table, by table name, except for hidden and undeclared ones."""
         found: dict[str, tuple[Any, TableShape]] = {}
         for table in self._machine.tables:
-            if table.owner != SYSTEM and not table.is_hidden:
+            if table.owner != SYSTEM and table.is_declared and not table.is_hidden:
                 known = self._shapes.get(table.name)
                 if known is None or known[0] is not table:
                     shape = describe_table(table.name, table.key_codec.schema, table.row_codec.schema)
@@ -373,6 +376,7 @@ class Recorder:
         batch = self._take()
         generation = self._machine.generation
         view = self._machine.tables.freeze()
+        editable = {shape.view: (table, shape) for name, (table, shape) in self._shapes.items() if not is_bundled(name)}
         database: AnyDatabase | None = None
         try:
             await self._write_in_worker(batch)
@@ -390,7 +394,7 @@ class Recorder:
                     await trio.lowlevel.checkpoint()
                 self._must_be_at(generation)
             await self._run(lambda: _load_rows(made, gathered, batch))
-            await self._run(lambda: self._finish(made, batch))
+            await self._run(lambda: self._finish(made, batch, editable))
             self._database, database = made, None
         finally:
             view.close()
@@ -422,11 +426,16 @@ class Recorder:
                 self._known = files.stand.revision
         self._open_at = None
 
-    def _finish(self, database: AnyDatabase, batch: _Batch) -> None:
+    def _finish(self, database: AnyDatabase, batch: _Batch, editable: dict[str, tuple[Any, TableShape]]) -> None:
         if self._files is not None:
             for lines in self._files.live_lines():
                 database.load_changes(lines)
             self._show_files(database)
+            owners = {view: table.owner for view, (table, _) in editable.items()}
+            while owners and (changes := database.next_encoded(owners)):
+                database.load_decoded(decoded_lines(changes, editable))
+            if owners:
+                self._show_files(database)
             if self._files.stand.revision > batch.stand.revision:
                 self._loaded_early_at = batch.stand.revision
         else:
@@ -500,7 +509,7 @@ class Recorder:
         is_last = len(batch.segments) == 1
         if is_last and not frames and batch.stand.revision >= known.revision:  # the position must not go back
             self._write_block(b"", batch.stand)
-        for lines, last in change_blocks(frames, batch.shapes):
+        for lines, last in change_blocks(frames, batch.shapes, batch.undeclared):
             if last is None:
                 self._write_unfinished(lines)
             elif is_last and last is frames[-1]:

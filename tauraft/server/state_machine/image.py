@@ -31,6 +31,7 @@ from tauraft.server.state_machine.effects.indexing import (
     is_replaced_by_local_index,
     with_indexes_of_level,
 )
+from tauraft.server.state_machine.effects.undeclared_tables import lacking_tables
 from tauraft.server.state_machine.replay.edits import omission
 from tauraft.server.state_machine.sessions.request_ledger import KEY_BYTES, Record, RequestLedger, in_batches
 from tauraft.server.state_machine.sessions.store import Session
@@ -257,9 +258,7 @@ class ImageReader:
                 elif table not in self._known and (
                     isinstance(fsm, Unknown) or (fsm and is_editable(owner, self._level))
                 ):
-                    self._undeclared.append(undeclared_table(table))  # SAFETY 116
-                    self._known.add(table)
-                    self._loader.add_tables(self._undeclared[-1:])
+                    self._add_undeclared(table)
                     self._loader.add(table, keys, values)
                 elif table not in self._known:
                     raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
@@ -290,6 +289,11 @@ class ImageReader:
             successor=self._successor,
         )
 
+    def _add_undeclared(self, name: str) -> None:
+        self._undeclared.append(undeclared_table(name))  # SAFETY 116
+        self._known.add(name)
+        self._loader.add_tables(self._undeclared[-1:])
+
     def _plugins_tables(self) -> list[Table[Any, Any]]:
         staged = [] if self._successor is None else self._successor.staged
         return [*(table for fsm in self._fsms.values() for table in all_tables(fsm)), *self._undeclared, *staged]
@@ -319,6 +323,8 @@ class ImageReader:
                 stored = schemas.row_codec.decode(row)
                 self._registry.must_match(name, stored)
                 self._schemas[name] = stored.schema
+                for table in lacking_tables(self._fsms[name], stored.schema) if is_editable(name, self._level) else ():
+                    self._add_undeclared(table)
 
     @contextmanager
     def _naming_failure(self, table: str, fsm: FSM | None) -> Iterator[None]:

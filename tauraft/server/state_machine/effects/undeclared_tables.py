@@ -1,4 +1,4 @@
-"""Decides what an upgrade does with the tables that the active version no longer declares (SAFETY 116).
+"""Finds the tables that this code for a plugin lacks, and decides what an upgrade does with them (SAFETY 116).
 
 Members may have different code for the active version, so the switch to the next version must not depend on which of
 them declare a table. It deletes such a table only if ``drops=`` names it. The trial, which is never replayed, also
@@ -11,6 +11,16 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tauraft.fsm import FSM, Table
+from tauraft.fsm.packing import unpack_bytes
+
+
+def lacking_tables(fsm: FSM, schema: bytes) -> list[str]:
+    """Return the full names of the tables that the plugin's stored ``schema`` has, and that ``fsm`` does not declare.
+
+    They are created even without rows, so that a watch can wait for the first.
+    """
+    names = [part.removeprefix("table ") for part in unpack_bytes(schema) if part.startswith("table ")]
+    return [f"{fsm.fsm_name}/{name}" for name in names if name not in fsm.table_hints]
 
 
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:

@@ -25,6 +25,16 @@ class Club(FSM, name=NAME):
         ACTS.pop()(self)
 
 
+@dataclass(frozen=True)
+class Note:
+    text: str
+    tags: tuple[int, ...] = ()
+
+
+class WithNotes(Club):
+    notes: Table[tuple[str, int], Note]
+
+
 def snapshot_rows(machine):
     view = machine.freeze()
     rows = [row for rows in view.slices(100) for row in rows]

@@ -1,6 +1,6 @@
 """A member keeps the tables that its code lacks as bytes (SAFETY 116)."""
 
-from dataclasses import dataclass, make_dataclass
+from dataclasses import make_dataclass
 
 import pytest
 
@@ -8,19 +8,8 @@ from tauraft.fsm import Table
 from tauraft.fsm.tables.loading import load_rows
 from tauraft.protocol.system import Activate, Retire
 from tauraft.server.state_machine.effects.undeclared_tables import table_warnings
-from tests.server.state_machine.effects.mixed_code import NAME, Club, Members, club, restarted
+from tests.server.state_machine.effects.mixed_code import NAME, Club, Members, Note, WithNotes, club, restarted
 from tests.server.state_machine.upgrades.desks import trial_error
-
-
-@dataclass(frozen=True)
-class Note:
-    text: str
-    tags: tuple[int, ...] = ()
-
-
-class WithNotes(Club):
-    notes: Table[tuple[str, int], Note]
-
 
 # The keys' bytes have another order than their values, and some rows have enough items to count for more.
 NOTES = {("z" * (3 - key % 3), -key): Note(str(key), tuple(range(key % 20))) for key in range(100)}
