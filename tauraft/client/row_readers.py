@@ -7,12 +7,14 @@ reads rows with the type of its ``TableName``, or with an earlier type that the 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from tauraft import errors
 from tauraft.fsm import TableName
 from tauraft.fsm.codecs.caller_types import difference, layout_of
 from tauraft.fsm.codecs.codec import compile_codec
+from tauraft.fsm.codecs.tolerant import decode_known_fields
 from tauraft.protocol import TableLayouts
 from tauraft.util.names import is_bundled
 
@@ -24,7 +26,8 @@ class RowReader:
         self._table = table
         keys, rows = compile_codec(table.key, table.fsm), compile_codec(row, table.fsm)
         self.key_of = keys.decode
-        self.row_of: Callable[[bytes], Any] = rows.decode if convert is None else lambda row: convert(rows.decode(row))
+        decode = rows.decode if is_bundled(table.fsm) else partial(decode_known_fields, rows)
+        self.row_of: Callable[[bytes], Any] = decode if convert is None else lambda row: convert(decode(row))
         self.layouts = (b"", b"") if is_bundled(table.fsm) else (layout_of(keys.schema), layout_of(rows.schema))
 
     def difference(self, layouts: TableLayouts, *, is_strict: bool = False) -> str:

@@ -145,14 +145,20 @@ def test_the_cluster_does_not_misread_the_fields_of_a_command_or_query(client: A
     client.submit(message("Store", Command[None], ("usage", Noted))(Noted(8, 1)))
 
 
-def test_an_answer_that_uses_an_addition_names_it_and_says_whether_the_command_ran() -> None:
+def test_an_older_caller_reads_an_answer_without_the_fields_that_it_lacks() -> None:
     with SimulatedCluster(replicas=1, plugins=[release(Noted(8, 1, "busy"), Noted)]) as cluster:
         client = cluster.client()
-        with pytest.raises(errors.InvalidCommand, match="no longer has the field 'note'"):
-            SENDS["query"](client, Usage)
+        assert [send(client, Usage) for send in SENDS.values()] == [Usage(8, 1)] * len(SENDS)
+
+
+def test_an_answer_that_uses_an_addition_names_it_and_says_whether_the_command_ran() -> None:
+    with SimulatedCluster(replicas=1, plugins=[release(MoreColours.GREEN, MoreColours)]) as cluster:
+        client = cluster.client()
+        with pytest.raises(errors.InvalidCommand, match="no longer has the enum member GREEN"):
+            SENDS["query"](client, Colour)
         for how in ("command", "transaction", "kv transaction"):
-            with pytest.raises(errors.PluginMissing, match=r"has taken effect.*no longer has the field 'note'") as lost:
-                SENDS[how](client, Usage)
+            with pytest.raises(errors.PluginMissing, match=r"has taken effect.*the enum member GREEN") as lost:
+                SENDS[how](client, Colour)
             assert lost.value.outcome == "unknown"
         assert client.query(Runs()) == 2
 

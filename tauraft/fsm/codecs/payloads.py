@@ -18,6 +18,7 @@ from tauraft.fsm import Command, Message, answer_schema
 from tauraft.fsm.checks import plain
 from tauraft.fsm.codecs.caller_types import ADVICE, note_part, why_answer_is_unreadable
 from tauraft.fsm.codecs.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, message_schema
+from tauraft.fsm.codecs.tolerant import decode_known_fields, tolerant_codec, tolerant_message_codec
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.packing import CodecError, is_same, limit_elements, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
@@ -67,7 +68,7 @@ def encode_message(message: Message[Any]) -> bytes:
     try:
         fields = pack(message)
     except TypeError:
-        fields = pack(_with_plain_fields(message))
+        fields = tolerant_message_codec(kind).pack(_with_plain_fields(message))
     if may_alter and not BELOW_LEVEL_3.get():
         _check_arrives_unchanged(kind, fields)
     payload = pack_bytes([fsm, tag, fields])
@@ -176,7 +177,10 @@ def encode_answer(message: Message[Any], value: Any) -> bytes:
     Raises ``TypeError`` if the value does not have the declared type, and ``TooLarge`` if it exceeds the size limit.
     """
     kind: Any = type(message)
-    data = pack_bytes(_answers(kind).pack(value))
+    try:
+        data = pack_bytes(_answers(kind).pack(value))
+    except TypeError:  # the value may have a row with unknown fields, which a newer caller can read
+        data = tolerant_codec(answer_schema(kind), keeps_unknown=True).encode(value)
     return data if len(data) <= MAX_ANSWER_BYTES else check_answer(data)
 
 
@@ -218,7 +222,7 @@ def decode_answer(message: Message[Any], data: bytes) -> Any:
     """
     kind: Any = type(message)
     try:
-        return _answers(kind).unpack(unpack_bytes(data))
+        return _decoded_answer(kind, data)
     except CodecError as error:
         why = why_answer_is_unreadable(kind, error)
         if isinstance(message, Command):
@@ -233,9 +237,14 @@ def decode_part(message: Message[Any], data: bytes) -> Any:
     """
     kind: Any = type(message)
     try:
-        return _answers(kind).unpack(unpack_bytes(data))
+        return _decoded_answer(kind, data)
     except CodecError as error:
         raise answer_lost(why_answer_is_unreadable(kind, error)) from error
+
+
+def _decoded_answer(kind: Any, data: bytes) -> Any:
+    codec = _answers(kind)
+    return codec.decode(data) if is_bundled(kind.fsm) else decode_known_fields(codec, data)
 
 
 def answer_lost(why: str) -> errors.PluginMissing:

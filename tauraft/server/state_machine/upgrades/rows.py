@@ -12,6 +12,7 @@ from tauraft.fsm.declarations.attributes import declared_indexes, declared_migra
 from tauraft.fsm.declarations.compatibility import Incompatible, check_readable, describe
 from tauraft.fsm.declarations.migrations import DeclaredMigration
 from tauraft.fsm.declarations.mistakes import NEVER_RUNS, forgotten_returns
+from tauraft.fsm.packing import unpack_bytes
 from tauraft.fsm.schema import SINCE_LEVEL_3, Enumeration, Field, FixedTuple, OneOf, Record, Repeated, Schema, Union
 from tauraft.fsm.tables import TableSet
 from tauraft.records import dataclass
@@ -149,7 +150,9 @@ def convert_rows(conversions: Conversions) -> None:
 
 def convert_row(before: Table[Any, Any], after: Table[Any, Any], key: Any, row: Any) -> None:
     """Copy a row into the new table, by encoding it with the old type and decoding it with the new one."""
-    after[after.key_codec.decode(before.key_codec.encode(key))] = after.row_codec.decode(before.row_codec.encode(row))
+    # ``unpack`` raises where ``decode`` would keep the bytes, because the new version must be able to read every row.
+    new_row = after.row_codec.unpack(unpack_bytes(before.row_codec.encode(row)))
+    after[after.key_codec.unpack(unpack_bytes(before.key_codec.encode(key)))] = new_row
 
 
 def _check_type(old: Schema, new: Schema, path: str, level: int) -> None:
