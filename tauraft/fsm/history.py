@@ -46,6 +46,6 @@ class KeepsHistory:
         record is deleted. Never yield a row on which a guarantee rests, such as an id that prevents a duplicate.
 
         tauraft reads only as many records as it needs, so write a generator that walks an index. The method must be
-        deterministic, and may only read. If it raises, the error is logged and none of its records are evicted.
+        fast, and may only read. If it raises, the error is logged and none of its records are evicted.
         """
         raise NotImplementedError

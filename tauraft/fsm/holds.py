@@ -97,8 +97,8 @@ class IssuesTokens:
     def is_held(self, token: int) -> bool:
         """Return whether this state machine issued ``token`` and the hold is still in force.
 
-        Every replica calls this method for each fenced command, even if another plugin issued the token. The method
-        must be deterministic and fast, and may only read. If it raises, the error is logged and the answer counts as
+        The leader calls this method for each fenced command, even if another plugin issued the token. The method
+        must be fast, and may only read. If it raises, the error is logged and the answer counts as
         False.
         """
         raise NotImplementedError

@@ -3,7 +3,7 @@
 Stored answers are part of the replicated state, so a replay of a log must produce the same text. Many texts have been
 reworded since tauraft 0.3.0. ``worded`` therefore returns the old text for the entries below cluster level 3.
 
-Only tauraft's own code needs this. A third-party plugin changes its texts with a new version of its state machine.
+Only tauraft's own code needs this. A third-party plugin may change its texts at any time.
 """
 
 from __future__ import annotations

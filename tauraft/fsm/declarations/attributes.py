@@ -1,30 +1,28 @@
-"""Stores a state machine's tables and indexes on its instance, and warns if a handler keeps state elsewhere."""
+"""Stores a state machine's tables and indexes on its instance, together with the guard of its other attributes."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from tauraft.fsm.declarations.hints import BUNDLED_MODULES
 from tauraft.fsm.declarations.migrations import DeclaredMigration
-from tauraft.fsm.declarations.mutations import MutationWatch
+from tauraft.fsm.declarations.outside_state import StateGuard
 from tauraft.fsm.indexes import DeclaredIndex, IndexWriter, TableIndexes
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.tables import Table
-from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
     from tauraft.fsm import FSM
     from tauraft.fsm.local_indexes import LocalIndex
 
+R = TypeVar("R")
 # Keys in the instance's ``__dict__``. They are not valid identifiers, so they cannot collide with a plugin's
 # attributes.
 _TABLES: Final = "tauraft.tables"
 _INDEXES: Final = "tauraft.indexes"
-_WARNED: Final = "tauraft.warned"
-_MUTATIONS: Final = "tauraft.mutations"
+_GUARD: Final = "tauraft.guard"
 # Attributes of the class, for the same reason.
 _DECLARED_INDEXES: Final = "tauraft.declared_indexes"
 DECLARED_MIGRATIONS: Final = "tauraft.declared_migrations"
@@ -87,38 +85,24 @@ def all_tables(fsm: FSM) -> list[Table[Any, Any]]:
 
 
 def watch_assignments(fsm: FSM) -> None:
-    """From now on, log a warning if the state machine changes an attribute. Call this after its ``__init__``."""
+    """From now on, guard the attributes of a third-party state machine. Call this after its ``__init__``."""
     from tauraft.fsm import FSM
 
-    vars(fsm)[_WARNED] = set()
     if not type(fsm).__module__.startswith(BUNDLED_MODULES):
-        with suppress(Exception):  # an unusual attribute must not prevent the activation
-            vars(fsm)[_MUTATIONS] = MutationWatch(fsm, FSM)
+        vars(fsm)[_GUARD] = None  # the guard notes which attributes exist
+        vars(fsm)[_GUARD] = StateGuard(fsm, FSM)
 
 
-def watching_mutations(fsm: FSM, handler: Callable[..., Any]) -> Callable[..., Any]:
-    """Return ``handler``, wrapped so that it warns of changed attributes if ``fsm`` has any that can change."""
-    watch: MutationWatch | None = vars(fsm).get(_MUTATIONS)
-    if watch is None or not watch.is_needed:
-        return handler
-
-    def watched(instance: FSM, message: object, context: object) -> Any:
-        try:
-            return handler(instance, message, context)
-        finally:
-            with suppress(Exception):  # the handler's result must not depend on this check
-                for name in watch.changed(instance):
-                    if name not in vars(instance)[_WARNED] and is_first_report(type(instance), f"self.{name}"):
-                        warn_of_state(instance, "changes", name)
-
-    return watched
+def guarding(fsm: FSM, handler: Callable[..., R], is_strict: Callable[[], bool]) -> Callable[..., R]:
+    """Return ``handler``, wrapped so that it cannot keep state in the attributes of a third-party ``fsm``."""
+    guard: StateGuard | None = vars(fsm).get(_GUARD)
+    return handler if guard is None else guard.guarding(handler, is_strict)
 
 
 def check_assignment(fsm: FSM, name: str, value: Any) -> None:
     """Check an assignment to an attribute of a running state machine.
 
-    Raise ``AttributeError`` if the assignment would replace a table. For any other attribute, log one warning, because
-    the value is not replicated.
+    Raise ``AttributeError`` if the assignment would replace a table. The ``StateGuard`` judges any other attribute.
     """
     kind, table = type(fsm), own_tables(fsm).get(name)
     if table is not None and value is not table and not BELOW_LEVEL_3.get():
@@ -128,10 +112,8 @@ def check_assignment(fsm: FSM, name: str, value: Any) -> None:
         )
     if name in every_index(fsm):
         raise AttributeError(f"{kind.__name__}.{name} is an index and cannot be replaced or deleted")
-    warned = vars(fsm).get(_WARNED)
-    if warned is not None and name not in warned:
-        warned.add(name)
-        warn_of_state(fsm, "assigns to", name)
+    if table is None and (guard := vars(fsm).get(_GUARD)) is not None:
+        guard.check_assignment(fsm, name)
 
 
 def is_first_report(cls: type[FSM], mistake: str) -> bool:
@@ -140,13 +122,3 @@ def is_first_report(cls: type[FSM], mistake: str) -> bool:
     is_first = mistake not in reported
     reported.add(mistake)
     return is_first
-
-
-def warn_of_state(fsm: FSM, verb: str, name: str) -> None:
-    get_logger("tauraft.plugins").warning(
-        "%s %s self.%s while it runs. Such a value is not replicated, is not undone when a command fails, and is lost "
-        "at a restart; keep all state in tables",
-        fsm.fsm_name,
-        verb,
-        name,
-    )

@@ -41,6 +41,9 @@ def migrates(previous: type[FSM], table: str, *, into: str | None = None, discar
     callers wait meanwhile, and everything else goes on. If the method raises, or returns the same key twice, the
     previous version stays active with all its rows. With ``discards=True``, it may return None to discard a row.
 
+    Every member runs the method, so it must be deterministic: it may not read a clock, draw random numbers, do I/O or
+    depend on the order of a set.
+
     The method may also write to tables that are new in this version, for example to sum up totals. It can read all old
     tables through ``context.read(previous)``. Migrations run in the order of their declaration, and reading a table
     through ``self`` before it is converted raises ``TypeError``. A new version does not inherit migrations.

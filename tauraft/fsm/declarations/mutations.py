@@ -1,61 +1,85 @@
 """Finds the attributes of a state machine whose contents have changed, such as a dict that is used in place of a table.
 
-A dict may also be a constant, so having one proves nothing. ``MutationWatch`` records the contents when the state
-machine is created, and compares them later. It runs no code of the plugin, and replaces none of its objects.
+A dict may also be a constant, so having one proves nothing. ``MutationWatch`` records the contents before a call, and
+compares them afterwards. It runs no code of the plugin.
 """
 
 from __future__ import annotations
 
 from collections import ChainMap, UserDict, UserList, defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from contextlib import suppress
 from enum import Enum
 from functools import cached_property
 from itertools import chain, count, islice
-from random import Random
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 MAX_VALUES: Final = 10_000  # for each attribute; beyond this, a container is compared only by its length
-# Each comparison is paid from a budget of values, so that large constants cannot slow a plugin down.
+FEW_VALUES: Final = 8  # an attribute with no more values, such as an empty cache, is compared in every call
+# The others are paid from a budget of values, so that large constants cannot slow a plugin down.
 FIRST_BUDGET: Final = 100_000
 BUDGET_PER_CALL: Final = 1
 
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 _COLLECTIONS: Final[tuple[Any, ...]] = (list, tuple, set, deque, bytearray)
+# For each attribute: the class that defines it or None for the instance, its name, its value, and the contents of a container.
+Sample: TypeAlias = list[tuple[type | None, str, object, list[object] | None]]
 
 
 class MutationWatch:
-    """Remembers the attributes of ``fsm`` and of its classes, except for those that the class ``base`` defines."""
+    """Watches the attributes of ``fsm`` and of its classes, except for those that the class ``base`` defines."""
 
     def __init__(self, fsm: object, base: type) -> None:
         owners = [owner for owner in type(fsm).__mro__ if owner not in base.__mro__]
         self._packages = {owner.__module__.partition(".")[0] for owner in owners} - {"tauraft"}
         self._base = base
         self._budget = FIRST_BUDGET
-        # The key has the class that defines the attribute, or None for the instance.
-        self._contents: dict[tuple[type | None, str], list[object]] = {}
+        self._scalars: list[
+            tuple[type | None, str]
+        ] = []  # only those of classes, because an instance checks assignments
+        self._small: list[tuple[type | None, str]] = []
+        self._large: list[tuple[type | None, str]] = []
         for owner in (None, *owners):
             for name, value in vars(fsm if owner is None else owner).items():
-                if name.isidentifier() and not name.startswith("__") and not hasattr(base, name):
-                    # An instance's scalar changes only by an assignment, which ``check_assignment`` reports.
-                    is_class_scalar = owner is not None and type(value) in _SCALARS
-                    if is_class_scalar or self._parts(value) is not None:
-                        self._contents[owner, name] = self._flatten(value)
+                if not name.isidentifier() or name.startswith("__") or hasattr(base, name):
+                    continue
+                if type(value) in _SCALARS:
+                    self._scalars += [] if owner is None else [(owner, name)]
+                elif len(contents := self._contents(value)) > 1:
+                    (self._small if len(contents) <= FEW_VALUES else self._large).append((owner, name))
 
-    @property
-    def is_needed(self) -> bool:
-        return bool(self._contents)
-
-    def changed(self, fsm: object) -> Iterator[str]:
-        """Yield the name of each attribute that has changed, once. A change may only be found by a later call."""
+    def sample(self, fsm: object) -> Sample:
+        """Record the attributes, for ``changed``. The large ones are left out while the budget is used up."""
+        if not (self._scalars or self._small or self._large):
+            return []
         self._budget += BUDGET_PER_CALL
-        if self._budget < 0:
-            return
-        for (owner, name), before in list(self._contents.items()):
-            self._budget -= len(before)
-            if self._flatten(vars(fsm if owner is None else owner).get(name)) != before:
-                del self._contents[owner, name]
-                yield name
+        found: Sample = [(owner, name, vars(owner).get(name), None) for owner, name in self._scalars]
+        for owner, name in self._small if self._budget < 0 else chain(self._small, self._large):
+            value = _value_of(fsm, owner, name)
+            found.append((owner, name, value, contents := self._contents(value)))
+            self._budget -= len(contents) if len(contents) > FEW_VALUES else 0
+        return found
+
+    def changed(self, fsm: object, before: Sample) -> Sample:
+        """Return the part of ``before`` whose attributes now have another value or other contents."""
+        return [
+            (owner, name, value, contents)
+            for owner, name, value, contents in before
+            if _value_of(fsm, owner, name) is not value or (contents and self._differs(value, contents))
+        ]
+
+    def changed_in_place(self, fsm: object, before: Sample) -> Sample:
+        """Return the part of ``before`` whose attributes still have the same value, but with other contents."""
+        return self.changed(fsm, [one for one in before if _value_of(fsm, *one[:2]) is one[2]])
+
+    def _differs(self, value: object, contents: list[object]) -> bool:
+        return (now := self._contents(value)) != contents and bool(now)
+
+    def _contents(self, value: object) -> list[object]:
+        with suppress(Exception):  # the value is unusual, or another thread is changing it
+            return self._flatten(value)
+        return []
 
     def _flatten(self, value: object) -> list[object]:
         """Return the scalars inside ``value``, and the type in place of each other object."""
@@ -82,14 +106,16 @@ class MutationWatch:
             return [value._name_]
         if kind is count or (kind.__module__, kind.__name__) == ("decimal", "Decimal"):
             return [repr(value)]
-        if kind is Random:
-            return [hash(value.getstate())]
         is_own = kind.__module__.partition(".")[0] in self._packages or hasattr(kind, "__dataclass_fields__")
         is_record = is_own or issubclass(kind, (SimpleNamespace, UserDict, UserList, ChainMap))
         if not is_record or issubclass(kind, (self._base, type)) or kind.__module__.startswith("tauraft."):
             return None
         fields = _fields_of(value)
         return [len(fields), *fields]
+
+
+def _value_of(fsm: object, owner: type | None, name: str) -> object:
+    return vars(fsm if owner is None else owner).get(name)
 
 
 def _is_empty(value: object) -> bool:

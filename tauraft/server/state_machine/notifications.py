@@ -46,7 +46,7 @@ class Notifications:
                 self._postponed.add_call(PostponedCall(session_id, is_harmless=is_harmless))
             return False
         answers = [
-            self._guarded(fsm.fsm_name, None, 0, lambda run=handler: run(fsm, session_id, runner.context))  # type: ignore[misc]
+            self._guarded(fsm.fsm_name, None, 0, partial(runner.guarded(fsm, handler), fsm, session_id, runner.context))
             for handler in fsm.session_ended_handlers()
         ]
         return runner.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
@@ -68,8 +68,8 @@ class Notifications:
         if message is not None and handler is not None:
             ticket: Ticket[Any] = Ticket(session_id, sequence, revision)
             fsm = runner.fsms[message.fsm]
-            caller = None if has_ended else session_id
-            self._guarded(message.fsm, caller, sequence, lambda: handler(fsm, message, ticket, runner.context))
+            caller, run = None if has_ended else session_id, runner.guarded(fsm, handler)
+            self._guarded(message.fsm, caller, sequence, lambda: run(fsm, message, ticket, runner.context))
 
     def tell_heard(self, fsm: FSM, sessions: Sequence[int]) -> None:
         """Tell a plugin that ``sessions``, which it awaits, have been heard from (``roll_calls``)."""

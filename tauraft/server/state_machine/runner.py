@@ -24,7 +24,7 @@ from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, 
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
 from tauraft.fsm.codecs.codec import INT_MAX, compile_codec, names_of
 from tauraft.fsm.codecs.payloads import check_answer, encode_answer
-from tauraft.fsm.declarations.attributes import all_tables, watching_mutations
+from tauraft.fsm.declarations.attributes import all_tables, guarding
 from tauraft.fsm.declarations.collisions import is_handler
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
@@ -207,13 +207,20 @@ class Runner:
             raise suspended
         if self.paused and self._must_wait_for(query.fsm):
             raise self._postpone()
-        handler = watching_mutations(fsm, handler)
+        handler = self.guarded(fsm, handler)
         try:
             return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
         except Exception:
             raise
         except BaseException as error:  # SystemExit, for example, would stop the whole engine
             raise RuntimeError(f"the query's handler raised {type(error).__name__}") from error
+
+    def guarded(self, fsm: FSM, code: Callable[..., R]) -> Callable[..., R]:
+        """Return a function of ``fsm``, wrapped so that from level 8 on it fails if it keeps state in an attribute."""
+        return guarding(fsm, code, self._forbids_outside_state)
+
+    def _forbids_outside_state(self) -> bool:
+        return self.level >= levels.LOGS_EFFECTS
 
     def must_have_rows(self) -> None:
         """Raise ``Suspended`` if this member has no rows at the moment, because it is loading a snapshot."""
@@ -237,7 +244,9 @@ class Runner:
             if self.why_suspended(name) is not None:
                 continue
             try:
-                found = self.monitor.call(name, "measurements", _measure, fsm, self._reading(name, now_ns))
+                found = self.monitor.call(
+                    name, "measurements", self.guarded(fsm, _measure), fsm, self._reading(name, now_ns)
+                )
             except BaseException as error:  # even MemoryError: measuring changes nothing, so this replica can go on
                 if not (type(error) is PluginSuspended and error.plugin == self.paused):
                     self.on_plugin_error(error)
@@ -314,7 +323,7 @@ class Runner:
                     continue
             elif self.why_suspended(name) is not None:
                 continue  # a suspended plugin's rows may differ between replicas, so they must not affect this write
-            answer = self.attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
+            answer = self.attempt(self.monitor.call, name, "is_held", self.guarded(fsm, _vouches), fsm, token)
             if isinstance(answer, Raised):
                 answer.release()
                 continue  # a bug in one plugin must not break the fencing of the others
@@ -343,7 +352,9 @@ class Runner:
                 self.tables.writer = name
                 self.context.enter(name, None, 0, self.revision, None)
                 for handler in fsm.session_ended_handlers():
-                    has_more = self.monitor.call(name, "session_ended", handler, fsm, session_id, self.context)
+                    has_more = self.monitor.call(
+                        name, "session_ended", self.guarded(fsm, handler), fsm, session_id, self.context
+                    )
                     if has_more is True or (len(self.tables.journal), len(self.effects)) != before:
                         return True
         finally:
@@ -514,7 +525,9 @@ class Runner:
             return eviction.Eviction()
         context = AnswerContext(self, name, self.now_ns, self.wall_ns)
         writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
-        found = self.attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
+        found = self.attempt(
+            self.monitor.call, name, "evictable", self.guarded(fsm, eviction.choose), fsm, context, wanted
+        )
         self.tables.writer = writer
         if isinstance(found, Raised):
             error = found.release()
@@ -715,7 +728,7 @@ class Runner:
                 )
             may_withdraw = fsm.withdraw_handler(type(message)) is not None
             uses_reserve = type(message) in reserve_commands(type(fsm))
-            handler = watching_mutations(fsm, handler)
+            handler = self.guarded(fsm, handler)
             found = self.handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve, is_bundled(message.fsm))
         fsm, handler, may_withdraw, uses_reserve, is_ours = found
         if not is_ours:
