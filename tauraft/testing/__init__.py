@@ -2,8 +2,9 @@
 
 - ``MemoryCluster`` and ``AsyncMemoryCluster`` are single-member clusters in memory, whose time the test controls. The
   pytest fixture ``tauraft_cluster`` provides one.
-- ``SimulatedCluster`` runs several replicas on a simulated network. A test can kill, partition and upgrade them.
-- ``check_fsm`` checks that a state machine is deterministic.
+- ``SimulatedCluster`` runs several replicas on a simulated network. A test can kill and partition them, and
+  deploy an edited plugin.
+- ``check_fsm`` runs generated commands on a state machine, and finds crashes and state outside its tables.
 - ``check_log_store`` and ``check_transport`` check a custom log store or transport against tauraft's requirements.
 
 Each name is imported when it is first used.
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
 
 _REPORT_PREFIX = "check_fsm: "  # starts each line that check_fsm prints, so that the pytest plugin can find it
 _WARNING_PREFIX = "tauraft.testing: warning: "  # the same for warnings about an ``upgrade`` method
-_RECORD_PREFIX = "TAURAFT_RECORD: "  # the same for the files that ``TAURAFT_RECORD=1`` has written
 _HOMES = {
     "AsyncMemoryCluster": "memory_cluster",
     "FSMReport": "fsm_coverage",

@@ -23,7 +23,6 @@ from tauraft.fsm.declarations.attributes import DECLARED_MIGRATIONS, declared_mi
 from tauraft.fsm.declarations.migrations import DeclaredMigration
 from tauraft.records import loads_old_pickles
 from tauraft.server.state_machine import NotYet, RefusedTimer, describe_rows, migrations_from
-from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120
 _UPGRADE: Final = "upgrade"
@@ -67,7 +66,6 @@ class FSMReport(_WithNotes):
             and are defined in the same file as the state machine or one of its handlers.
         crashes: The handlers that raised something other than ``Refused``, each with the first such exception.
             ``"the upgrade"`` stands for any other failed upgrade, such as a migration that returns a key twice.
-        skipped: The rules that could not be checked, each with the reason.
         rows: The number of rows in each table as ``(before, after)``, for the upgrade that began with the most rows.
             This is empty unless an upgrade from ``upgrade_from`` succeeded. ``str(report)`` ends with these numbers.
     """
@@ -77,7 +75,6 @@ class FSMReport(_WithNotes):
     unreached: Mapping[str, str]
     missed_lines: Mapping[str, tuple[int, ...]]
     crashes: Mapping[str, str]
-    skipped: Mapping[str, str] = field(default_factory=dict)
     rows: Mapping[str, tuple[int, int]] = field(default_factory=dict)
 
     def gaps(self, max_functions: int | None = None) -> list[str]:
@@ -92,7 +89,6 @@ class FSMReport(_WithNotes):
                 f"{more} more functions ran only in part; print the returned report to see them"
             ]
         return [
-            *(f"the rule {rule} was not checked: {why}" for rule, why in self.skipped.items()),
             *(f"{name} {why}" for name, why in self.unreached.items()),
             *(f"{name} crashed with {error}" for name, error in self.crashes.items() if name not in self.unreached),
             *functions,
@@ -140,8 +136,7 @@ class Coverage:
         self._first_callers: dict[CodeType, str] = {}  # the handler through which each function was first reached
         modules = [sys.modules.get(kind.__module__) for kind in fsm.__mro__ if kind is not FSM]
         self._files = {getattr(module, "__file__", None) for module in modules}
-        self._fileless = {kind.__module__ for kind in fsm.__mro__ if has_no_file(kind.__module__)}
-        self.skipped: dict[str, str] = {}
+        self._fileless = {kind.__module__ for kind in fsm.__mro__ if _has_no_file(kind.__module__)}
         self._upgrade_failure = ""
         self._refused_timers: dict[str, RefusedTimer] = {}  # the first of each command
         self._rows: Mapping[str, tuple[int, int]] = {}
@@ -293,7 +288,6 @@ class Coverage:
             missed,
             {name: tally.crash for name, tally in tallies if tally.crash}
             | ({"the upgrade": self._upgrade_failure} if self._upgrade_failure else {}),
-            self.skipped,
             self._rows,
         )
         object.__setattr__(report, "_notes", self._notes())
@@ -309,6 +303,12 @@ class Coverage:
         if any(invalid in tally.failures for tally in stuck) or any(one.code == InvalidCommand.code for one in timers):
             notes.append(_WHY_INVALID)
         return notes
+
+
+def _has_no_file(module_name: str) -> bool:
+    """Return whether a module exists only in this process, as the cells of a notebook or an interactive prompt do."""
+    module = sys.modules.get(module_name)
+    return getattr(module, "__spec__", None) is None and not os.path.isfile(getattr(module, "__file__", None) or "")
 
 
 def _refused_with(code: str) -> str:

@@ -1,14 +1,14 @@
 """Plays the steps of ``check_fsm`` on the real apply engine, without a log, a network or threads.
 
 A ``Step`` is one thing that a client or the cluster does. ``Player`` turns steps into log entries and applies them to a
-``Replica``. Other replicas can then replay the same entries. ``fsm_rules`` compares the results.
+``Replica``. Like a leader, it runs a third-party plugin's handlers first, and logs their effects. Other replicas can then
+replay the same entries. ``fsm_rules`` compares the results.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import field
-from hashlib import sha256
+from dataclasses import field, replace
 from typing import Any, Final, TypeAlias
 
 from tauraft import errors
@@ -18,20 +18,20 @@ from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.codecs.payloads import decode_answer, encode_answer, encode_direct_answer
 from tauraft.limits import SECOND_NS
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
+from tauraft.protocol.system import AbandonUpgrade, Activate, BeginMigration, Close, Open, Tick, TryVersion, Withdraw
 from tauraft.records import dataclass
 from tauraft.server.state_machine import (
     BETWEEN_PORTIONS_NS,
+    STRUCTURAL,
+    Batch,
     ChangeLog,
-    Item,
     Machine,
     Outcome,
     Registry,
     RevisionChanges,
-    encode_batch,
     levels,
 )
-from tauraft.util.names import SYSTEM
+from tauraft.util.names import SYSTEM, is_bundled
 
 WALL_START_NS: Final = 1_700_000_000 * SECOND_NS
 YEAR_NS: Final = 365 * 86_400 * SECOND_NS
@@ -129,7 +129,18 @@ class Effects:
     answered: list[type[Message[Any]]] = field(default_factory=list)  # the classes of the commands that were answered
 
 
-PlayScenario: TypeAlias = Callable[[Callable[[Step], Effects]], None]  # takes the function that plays one step
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result of code that only one member runs: the effects of an entry, or the answer to a query.
+
+    ``comparable`` is equal on replicas that have come to the same result. It is None if they need not.
+    """
+
+    value: bytes | Exception
+    comparable: bytes | str | None
+
+
+Attempt: TypeAlias = Callable[["Replica"], Result]  # runs such code, and must leave the replica as it was
 
 
 class Replica:
@@ -153,18 +164,28 @@ class Replica:
         self.results.append(repr((outcomes, events)))
         return outcomes
 
-    def ask(self, payload: bytes) -> bytes | Exception:
-        """Run an encoded query, and return its encoded answer or the exception that it raised."""
-        result: bytes | Exception
+    def prepare(self, batch: Batch) -> Result:
+        """Run the handlers of the next entry as a leader does, and return their effects."""
+        machine = self.machine
+        effects = machine.prepare(machine.applied_index + 1, 1, batch, [None] * len(batch.items)).effects
+        return Result(effects, effects)
+
+    def answer(self, payload: bytes) -> Result:
+        """Run an encoded query. The result has its encoded answer, or the exception that it raised."""
         self._has_read_past = False
         try:
             query: Any = self.machine.registry.decode(payload)
             value = self.machine.answer(query)
-            result, comparable = encode_direct_answer(query, value), repr(encode_answer(query, value))
+            result = Result(encode_direct_answer(query, value), encode_answer(query, value))
         except Exception as error:
-            result, comparable = error, type(error).__name__
+            result = Result(error, type(error).__name__)
+        return replace(result, comparable=None) if self._has_read_past else result
+
+    def ask(self, payload: bytes) -> Result:
+        """Run an encoded query that all replicas must answer alike."""
+        result = self.answer(payload)
         self.inputs.append((True, payload))
-        self.results.append("" if self._has_read_past else comparable)
+        self.results.append(repr(result.comparable))
         return result
 
     def _read_past(self, table: Table[Any, Any], revision: int) -> Any:
@@ -189,13 +210,6 @@ class Replica:
     def state(self) -> tuple[int, int, int]:
         machine = self.machine
         return machine.applied_index, machine.revision, machine.tables.digest()
-
-
-def fingerprint(registry: Registry, inputs: Iterable[Input]) -> str:
-    """Return a digest of the answers and rows that a new replica computes from ``inputs``."""
-    replica = Replica(registry)
-    replica.replay(inputs)
-    return sha256(repr((replica.results, replica.state)).encode()).hexdigest()
 
 
 class ObservedRegistry(Registry):
@@ -230,16 +244,15 @@ class Player:
         self.acknowledged: set[tuple[int, int]] = set()  # answers that were delivered, by session id and sequence
         self.later = later
         self.wanted: set[str] = set()  # the plugins to which a step, a handler or a timer has sent a message
-        self.submitted = (0, 0)  # the session id and sequence of the current step's command, if it has one
-        self.on_outcome: Callable[[Outcome], object] | None = None  # gets the answer to each command of a step
+        self.attempt: Callable[[Attempt], Result] = lambda attempt: attempt(self.replica)  # callers may replace this
         self._registry = registry
         self._now_ns = SECOND_NS
         self._sessions: dict[int, _Session] = {}
         self._unanswered: dict[tuple[int, int], Command[Any]] = {}  # by session id and sequence
         self._effects = Effects()
-        self._errors: list[BaseException] = []  # the exceptions of plugins in the current log entry
+        self.errors: list[BaseException] = []  # the exceptions of plugins in the current log entry
         self.replica.machine.on_changes.append(self._note_rows)
-        self.replica.machine.on_plugin_error = self._errors.append
+        self.replica.machine.on_plugin_error = self.errors.append
         runner = self.replica.machine._runner
         self._why_inactive, vars(runner)["why_inactive"] = runner.why_inactive, self._note_wanted
         self._propose(Activate(SYSTEM, levels.NEWEST, levels.DIGEST, "tauraft"))
@@ -250,11 +263,6 @@ class Player:
     @property
     def is_migrating(self) -> bool:
         return bool(self.replica.machine.paused)
-
-    @property
-    def crash(self) -> BaseException | None:
-        """The first exception that a plugin raised in the latest log entry, other than ``Refused``."""
-        return self._errors[0] if self._errors else None
 
     def until_next_timer_ns(self) -> int | None:
         """Return the time until the next timer is due, or None if none is due within a few years."""
@@ -267,7 +275,7 @@ class Player:
 
     def play(self, step: Step) -> Effects:
         self.steps.append(step)
-        self._effects, self.submitted = Effects(), (0, 0)
+        self._effects = Effects()
         match step:
             case Send(_, Query() as query):
                 self._ask(query)
@@ -282,11 +290,11 @@ class Player:
                 self._propose(Close(session.id))
             case Advance(duration_ns):
                 self._advance(self._now_ns + duration_ns)
-            case Upgrade(fsm):
-                self._propose(Activate(fsm.fsm_name, fsm.version, self._registry.digest_of(fsm.fsm_name, fsm.version)))
+            case Upgrade(fsm) if not self.is_migrating:
+                self._begin_upgrade(fsm)
             case Migrate(to_end):
                 while self.is_migrating:
-                    self._advance(self._now_ns + BETWEEN_PORTIONS_NS)
+                    self._migrate()
                     if not to_end:
                         break
             case Install(names):
@@ -301,7 +309,11 @@ class Player:
 
     def _ask(self, query: Query[Any]) -> None:
         self.wanted.add(query.fsm)
-        result = self.replica.ask(self._registry.encode(query))
+        payload = self._registry.encode(query)
+        if is_bundled(query.fsm):
+            result = self.replica.ask(payload).value
+        else:
+            result = self.attempt(lambda replica: replica.answer(payload)).value
         if isinstance(result, bytes):
             self._effects.answers.append(decode_answer(query, result))
         else:
@@ -309,9 +321,9 @@ class Player:
 
     def _submit(self, session: _Session, command: Command[Any]) -> None:
         session.last_sequence += 1
-        place = self.submitted = session.id, session.last_sequence
+        place = session.id, session.last_sequence
         self._unanswered[place] = command
-        self._append(Item(*place, 0, 0, self._registry.encode(command)))
+        self._append(*place, command)
         self._effects.is_waiting = place in self._unanswered
 
     def _acknowledge(self, session: _Session) -> None:
@@ -335,6 +347,34 @@ class Player:
         self._now_ns = target_ns
         self._propose(Tick())
 
+    def _begin_upgrade(self, fsm: type[FSM]) -> None:
+        name, machine = fsm.fsm_name, self.replica.machine
+        self._propose(TryVersion(name, fsm.version, self._registry.digest_of(name, fsm.version)))
+        if (trial := machine.system.trials.get(name)) is not None:
+            self._propose_upgrade(BeginMigration(name, trial.number, "", bool(fsm.session_ended_handlers())))
+            if machine.conversion.lacks_rows or machine.conversion.next_portion() is None:
+                self._migrate()
+
+    def _migrate(self) -> None:
+        """Take the next step of the migration: convert rows, switch or give up, and then run the postponed work."""
+        name, conversion = self.replica.machine.paused, self.replica.machine.conversion
+        if (row := conversion.row) is not None:
+            if conversion.objection:
+                self._propose(AbandonUpgrade(name, row.trial, row.version, row.digest, conversion.objection))
+            else:
+                self._propose_upgrade(
+                    conversion.next_portion() or Activate(name, row.version, row.digest, "", row.trial)
+                )
+        if conversion.row is None:
+            self._advance(self._now_ns + BETWEEN_PORTIONS_NS)
+
+    def _propose_upgrade(self, message: Message[Any]) -> None:
+        machine = self.replica.machine
+        self._propose(message)
+        has_failed = machine.conversion.objection or any(trial.failure for trial in machine.system.trials.values())
+        if has_failed and self.errors:
+            self._effects.upgrade_error = self.errors[0]
+
     def _session(self, number: int) -> _Session:
         if number not in self._sessions:
             nonce = b"%d" % len(self.replica.inputs)
@@ -345,24 +385,31 @@ class Player:
         return self._sessions[number]
 
     def _propose(self, message: Message[Any]) -> None:
-        self._append(Item(0, 0, 0, 0, self._registry.encode(message)))
+        self._append(0, 0, message)
 
-    def _append(self, item: Item) -> None:
-        effects, trials = self._effects, self.replica.machine.system.trials
-        failed_before = len(trials)  # no trials run here, so this table has only the failed upgrades
-        self._errors.clear()
-        for outcome in self.replica.apply(encode_batch(self._now_ns, WALL_START_NS + self._now_ns, "leader", [item])):
+    def _append(self, session: int, sequence: int, message: Message[Any]) -> None:
+        effects = self._effects
+        self.errors.clear()
+        for outcome in self.replica.apply(self._entry_for(session, sequence, message).encode()):
             command = self._unanswered.pop((outcome.session, outcome.sequence), None)
-            is_own = (outcome.session, outcome.sequence) == (item.session, item.sequence)
-            if command is not None and self.on_outcome is not None:
-                self.on_outcome(outcome)
+            is_own = (outcome.session, outcome.sequence) == (session, sequence)
             if command is not None and outcome.kind is AnswerKind.VALUE:
                 effects.answers.insert(0 if is_own else len(effects.answers), decode_answer(command, outcome.data))
                 effects.answered.append(type(command))
             elif is_own and outcome.kind is AnswerKind.ERROR:
                 effects.error = errors.decode(outcome.data)
-        if len(trials) > failed_before and self._errors:
-            effects.upgrade_error = self._errors[0]
+
+    def _entry_for(self, session: int, sequence: int, message: Message[Any]) -> Batch:
+        """Return the entry that a leader would propose (docs/internals/effects.md), but never a plain one."""
+        items = [(session, sequence, 0, 0, self._registry.encode(message))]
+        batch = Batch(self._now_ns, WALL_START_NS + self._now_ns, "leader", items)
+        if not self.replica.machine.logs_effects:
+            return batch
+        if not session and type(message) in STRUCTURAL:
+            return replace(batch, skips_timers=True)
+        effects = self.attempt(lambda replica: replica.prepare(batch)).value
+        assert isinstance(effects, bytes)
+        return replace(batch, items=(), effects=effects)
 
     def _note_rows(self, revisions: Sequence[RevisionChanges]) -> None:
         for revision in revisions:

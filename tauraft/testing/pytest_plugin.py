@@ -11,8 +11,7 @@ The marker ``@pytest.mark.tauraft(plugins=[Mine])`` passes options to that clust
 when a test uses the fixture.
 
 The plugin also adds a section to pytest's final summary. It lists the handlers and lines that ``check_fsm`` did not
-manage to test. Other sections list the ``upgrade`` methods that would stop a large cluster, and the files that
-``TAURAFT_RECORD=1`` has written.
+manage to test. Another section lists the ``upgrade`` methods that would stop a large cluster.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tauraft.testing import _RECORD_PREFIX, _REPORT_PREFIX, _WARNING_PREFIX
+from tauraft.testing import _REPORT_PREFIX, _WARNING_PREFIX
 
 if TYPE_CHECKING:
     from tauraft.testing import MemoryCluster
@@ -43,7 +42,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for title, prefix in (
         ("not covered by check_fsm", _REPORT_PREFIX),
         ("slow plugin upgrades", _WARNING_PREFIX),
-        ("released plugin versions", _RECORD_PREFIX),
     ):
         if lines := [line.removeprefix(prefix) for line in printed if line.startswith(prefix)]:
             terminalreporter.section(title, yellow=True)

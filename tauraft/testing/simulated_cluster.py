@@ -50,8 +50,8 @@ class SimulatedCluster:
         replicas: The number of replicas. All of them vote.
         seed: The seed for message delays and elections. The same seed gives the same run.
         namespace: The name of the cluster.
-        plugins: Plugins to load in addition to the installed ones. To test ``upgrade``, pass an old version of a state
-            machine class here. The cluster then starts without the newer installed versions of that state machine.
+        plugins: Plugins to load in addition to the installed ones. To test ``upgrade``, pass the earlier class of a
+            state machine here. It replaces the installed classes of the same and of later versions.
     """
 
     def __init__(
@@ -168,15 +168,16 @@ class SimulatedCluster:
         replicas: Iterable[int] | None = None,
         after_each: Callable[[int], object] | None = None,
     ) -> None:
-        """Play a rolling upgrade: restart the replicas one at a time, each with ``plugins`` instead of its current ones.
+        """Deploy edited plugins or new versions: restart the replicas one at a time, each with ``plugins``.
 
         Each replica catches up before the next one stops. The call returns when the newest plugin versions that all
         replicas have installed are active, and waits for as long as a migration makes progress. It prints a warning if
-        an ``upgrade`` method iterates over a table. To roll back a failed upgrade, call it again with the old plugins.
+        an ``upgrade`` method iterates over a table. To roll back an edit or a failed upgrade, call it
+        again with the old plugins.
 
         Args:
-            plugins: All plugins that a replica has after the upgrade. Include the state machine version that the
-                cluster runs now, as well as the new version.
+            plugins: All plugins that a replica has after the upgrade. For an edit, pass only the edited class. For a
+                new version, also include the version that the cluster runs now.
             replicas: The replicas to upgrade, in order. The default is all of them, with the leader last.
             after_each: Called with each replica's number once it has rejoined. It may use clients and inject faults.
 

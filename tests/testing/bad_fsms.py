@@ -1,18 +1,23 @@
-"""State machines for testing ``check_fsm``. Most break exactly one rule, and a few break none."""
+"""State machines for testing ``check_fsm``. Most break exactly one rule, and the others break none."""
 
 from __future__ import annotations
 
 import datetime
 import itertools
+import logging
 import os
 import random
+import socket
+import subprocess
+import sys
 import time
+import uuid
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from tauraft.fsm import FSM, Command, Context, Table, Ticket, applies, session_ended, withdraws
+from tauraft.fsm import FSM, Command, Context, Table, Ticket, answers, applies, session_ended, withdraws
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,77 +66,79 @@ class Good(FSM, name="bad.counter"):
         self.counts["sessions"] = self.counts.get("sessions", 0) + 1
 
 
-class ReadsTheTime(FSM, name="bad.counter"):
-    counts: Table[str, int]
+class IsOrdinaryPython(FSM, name="bad.counter"):
+    """Breaks no rule, although no two runs of its handlers agree."""
 
-    @applies(Add)
-    def add(self, command: Add, context: Context) -> int:
-        if command.amount > 3:
-            self.counts[command.name] = int(time.time())
-        return 0
-
-
-class ReadsTheDate(FSM, name="bad.counter"):
-    counts: Table[str, int]
-
-    @applies(Add)
-    def add(self, command: Add, context: Context) -> int:
-        return datetime.datetime.now().year
-
-
-class Draws(FSM, name="bad.counter"):
-    counts: Table[str, int]
-
-    @applies(Add)
-    def add(self, command: Add, context: Context) -> int:
-        return random.randrange(10)
-
-
-class AsksTheSystemForChance(FSM, name="bad.counter"):
-    counts: Table[str, int]
-
-    @applies(Add)
-    def add(self, command: Add, context: Context) -> int:
-        return os.urandom(1)[0]
-
-
-class Opens(FSM, name="bad.counter"):
-    counts: Table[str, int]
-
-    @applies(Add)
-    def add(self, command: Add, context: Context) -> int:
-        with open(os.devnull, "rb") as file:
-            return len(file.read())
-
-
-class Prints(FSM, name="bad.counter"):
-    counts: Table[str, int]
-
-    @applies(Add)
-    def add(self, command: Add, context: Context) -> int:
-        print(command.name)
-        return 0
-
-
-class IteratesASet(FSM, name="bad.counter"):
-    first: Table[str, str]
+    tickets: Table[str, float]
 
     @applies(Tags)
     def tags(self, command: Tags, context: Context) -> str:
-        for tag in set(command.tags):
-            self.first["first"] = tag
-            return tag
-        return ""
+        ticket = str(uuid.uuid4())
+        self.tickets[ticket] = time.time() + random.random() + hash(frozenset(command.tags)) % 7
+        with open(os.devnull, "rb") as file:
+            file.read()
+        print(ticket)
+        logging.getLogger("bad.counter").warning("issued at %s", datetime.datetime.now())
+        return ticket
+
+    @applies
+    def redeem(self, context: Context, ticket: str) -> bool:
+        del self.tickets[ticket]
+        return _GENERATOR.random() < 0.9
+
+    @answers
+    def age(self, ticket: str) -> float:
+        return time.time() - self.tickets.get(ticket, 0)
 
 
-class NamesNoZone(FSM, name="bad.counter"):
-    """Converts a timestamp without a time zone, so the result depends on the host's zone."""
+_GENERATOR = random.Random()
 
-    counts: Table[str, int]
+
+class Sleeps(FSM, name="bad.counter"):
+    @applies(Add)
+    def add(self, command: Add, context: Context) -> int:
+        if command.amount > 3:
+            time.sleep(0)
+        return 0
+
+
+class WritesAFile(FSM, name="bad.counter"):
+    @applies(Add)
+    def add(self, command: Add, context: Context) -> int:
+        with open(os.devnull, "w", encoding="utf-8") as file:
+            return file.write("added")
+
+
+class SendsAMessage(FSM, name="bad.counter"):
+    @applies(Add)
+    def add(self, command: Add, context: Context) -> int:
+        return SOCKETS[0].send(b"added")
+
+
+SOCKETS: list[socket.socket] = []  # the test puts one here
+
+
+class StartsAProcess(FSM, name="bad.counter"):
+    @applies(Add)
+    def add(self, command: Add, context: Context) -> int:
+        return subprocess.call([sys.executable, "-c", ""])
+
+
+@dataclass(frozen=True, slots=True)
+class Total:
+    value: int
+
+
+class ChangesARowInPlace(FSM, name="bad.counter"):
+    totals: Table[int, Total]
 
     @applies(Add)
     def add(self, command: Add, context: Context) -> int:
-        return datetime.datetime.fromtimestamp(context.wall_ns / 1e9).hour
+        if 0 in self.totals:
+            object.__setattr__(self.totals[0], "value", self.totals[0].value + 1)
+        else:
+            self.totals[0] = Total(0)
+        return 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +174,19 @@ class RemembersInItself(FSM, name="bad.counter"):
     def add(self, command: Add, context: Context) -> int:
         self.calls += 1
         return self.calls
+
+
+class CachesAnAnswer(FSM, name="bad.counter"):
+    counts: Table[str, int]
+
+    @applies(Add)
+    def add(self, command: Add, context: Context) -> int:
+        return 0
+
+    @answers
+    def total(self) -> int:
+        self.cached = sum(self.counts.values())
+        return self.cached
 
 
 class RemembersInItsClass(FSM, name="bad.counter"):

@@ -112,7 +112,7 @@ class Seats(FSM, name=NAME):
 
 class BugAfterFourCommands(Seats):
     def refunded(self) -> None:
-        time.time()
+        time.sleep(0)
 
 
 class BugInALateTimer(Seats):
@@ -122,20 +122,20 @@ class BugInALateTimer(Seats):
 
     @applies(Expire)
     def expire(self, command: Expire, context: Context) -> None:
-        time.time()
+        time.sleep(0)
 
 
 class BugInAQuery(Seats):
     @answers(Peek)
     def peek(self, query: Peek) -> int:
-        return sum(int(time.time()) for _, code in self.held if code == query.reservation)
+        return sum(time.sleep(0) or 1 for _, code in self.held if code == query.reservation)
 
 
 class BugBehindAConstant(Seats):
     @applies(Open)
     def open(self, command: Open, context: Context) -> None:
         if command.show == "premiere":
-            time.time()
+            time.sleep(0)
 
 
 class BugAfterADeliveredGrant(FSM, name=NAME):
@@ -157,27 +157,27 @@ class BugAfterADeliveredGrant(FSM, name=NAME):
     @session_ended
     def release(self, session: int, context: Context) -> None:
         if session in self.holders:
-            time.time()
+            time.sleep(0)
 
 
 class BugInTheUpgrade(Seats, version=2):
     def upgrade(self, from_version: int, context: Context) -> None:
         for _ in self.held:
-            time.time()
+            time.sleep(0)
 
 
 class BugBehindAPassword(Seats):
     @applies(Confirm)
     def confirm(self, command: Confirm, context: Context) -> int:
         if command.reservation in self.shows and command.reservation[::-1] == "emases nepo":
-            time.time()
+            time.sleep(0)
         return 0
 
 
 class BugBehindAnAudit(Seats):
     @applies(Audit)
     def audit(self, command: Audit, context: Context) -> None:
-        time.time()
+        time.sleep(0)
 
 
 class NeverGetsThere(FSM, name=NAME, version=2):

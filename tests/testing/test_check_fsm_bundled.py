@@ -15,10 +15,10 @@ from tauraft_primitives.locks.messages import Acquire
 
 class Outbox(FSM, name="test.outbox"):
     @applies
-    def send(self, context: Context) -> float:
+    def send(self, context: Context) -> None:
         context.run(Enqueue("mails", b"hello"))
         context.run(Get("key"))
-        return time.time()
+        time.sleep(0)
 
 
 class LateOutbox(FSM, name="test.late_outbox"):
@@ -27,22 +27,16 @@ class LateOutbox(FSM, name="test.late_outbox"):
         context.schedule("put", timedelta(seconds=1), Put("key", b"value"))
 
     @applies
-    def look(self, context: Context) -> float:
-        return 0.0 if context.run(Get("key")) is None else time.time()
+    def look(self, context: Context) -> None:
+        if context.run(Get("key")) is not None:
+            time.sleep(0)
 
 
 class Fenced(FSM, name="test.fenced"):
     @applies
-    def write(self, context: Context, token: int) -> float:
+    def write(self, context: Context, token: int) -> None:
         context.run(CheckHold(token))
-        return time.time()
-
-
-class Unordered(FSM, name="test.unordered"):
-    @applies
-    def send(self, context: Context) -> None:
-        for name in set("abcdefgh"):
-            context.run(Enqueue("mails", name.encode()))
+        time.sleep(0)
 
 
 class Orders(FSM, name="test.orders"):
@@ -65,7 +59,7 @@ class Orders(FSM, name="test.orders"):
 
 
 def test_a_mistake_after_bundled_messages_is_found_and_shortened() -> None:
-    with pytest.raises(FSMViolation, match=r"^clock: .*\n  session \d submits Outbox.send\(\)$"):
+    with pytest.raises(FSMViolation, match=r"^io: .*\n  session \d submits Outbox.send\(\)$"):
         check_fsm(Outbox, examples=1)
 
 
@@ -75,7 +69,7 @@ def test_a_timer_runs_a_bundled_command() -> None:
         steps.advance(2)
         steps.submit(LateOutbox.look())
 
-    with pytest.raises(FSMViolation, match=r"^clock"):
+    with pytest.raises(FSMViolation, match=r"^io"):
         check_fsm(LateOutbox, examples=1, scenario=scenario)
 
 
@@ -83,14 +77,8 @@ def test_a_scenario_can_take_the_hold_that_a_handler_checks() -> None:
     def scenario(steps: Scenario) -> None:
         steps.submit(Fenced.write(steps.submit(Acquire("lock")).token))
 
-    with pytest.raises(FSMViolation, match=r"^clock"):
+    with pytest.raises(FSMViolation, match=r"^io"):
         check_fsm(Fenced, examples=1, scenario=scenario)
-
-
-@pytest.mark.soak
-def test_items_that_are_enqueued_in_the_order_of_a_set_are_found() -> None:
-    with pytest.raises(FSMViolation, match=r"^hash-order"):
-        check_fsm(Unordered, examples=1)
 
 
 @pytest.mark.slow

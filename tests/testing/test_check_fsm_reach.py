@@ -14,33 +14,22 @@ import pytest
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context, applies
-from tauraft.testing import FSMReport, FSMViolation, Scenario, check_fsm, fsm_check
+from tauraft.testing import FSMReport, FSMViolation, Scenario, check_fsm
 from tests.testing import deep_fsms as deep
 
 pytestmark = pytest.mark.untimed
 
 
-@pytest.fixture(autouse=True, scope="module")
-def _without_child_processes() -> Any:
-    """Skip the hash-order rule, which takes most of the time of a short check.
-
-    ``test_check_fsm.py`` covers that rule.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fsm_check, "first_difference", lambda fsms, sequences: None)
-        yield
-
-
-def steps_to_the_clock(fsm: type[FSM], **options: Any) -> list[str]:
+def steps_to_the_sleep(fsm: type[FSM], **options: Any) -> list[str]:
     with pytest.raises(FSMViolation) as violation:
         check_fsm(fsm, **options)
-    assert violation.value.rule == "clock"
+    assert "called sleep" in str(violation.value)
     return [line.strip() for line in str(violation.value).splitlines()[1:]]
 
 
 @pytest.mark.slow
 def test_values_inside_answers_are_fed_into_later_commands_and_the_failure_is_still_shortened() -> None:
-    steps = steps_to_the_clock(deep.BugAfterFourCommands)
+    steps = steps_to_the_sleep(deep.BugAfterFourCommands)
     assert [step.split()[3].partition("(")[0] for step in steps] == ["Open", "Hold", "Confirm", "Refund"]
 
 
@@ -55,18 +44,18 @@ def test_values_inside_answers_are_fed_into_later_commands_and_the_failure_is_st
     ],
 )
 def test_a_hidden_bug_is_found_with_the_default_settings(fsm: type[FSM], last_step: str) -> None:
-    assert last_step in steps_to_the_clock(fsm)[-1]
+    assert last_step in steps_to_the_sleep(fsm)[-1]
 
 
 @pytest.mark.slow
 def test_an_upgrade_runs_on_the_rows_of_the_previous_version() -> None:
-    steps = steps_to_the_clock(deep.BugInTheUpgrade, upgrade_from=deep.Seats)
+    steps = steps_to_the_sleep(deep.BugInTheUpgrade, upgrade_from=deep.Seats)
     assert len(steps) == 3
     assert steps[-1] == "the cluster upgrades to version 2"
 
 
 def test_the_values_of_a_scenario_are_fed_into_later_commands() -> None:
-    assert "Confirm" in steps_to_the_clock(deep.BugBehindAPassword, scenario=[deep.Open("open sesame")])[-1]
+    assert "Confirm" in steps_to_the_sleep(deep.BugBehindAPassword, scenario=[deep.Open("open sesame")])[-1]
 
 
 def test_a_scenario_function_gets_the_answers_and_is_checked_too() -> None:
@@ -77,9 +66,9 @@ def test_a_scenario_function_gets_the_answers_and_is_checked_too() -> None:
         with pytest.raises(Refused):
             scenario.submit(deep.Confirm("hamlet", receipt.codes[0]), session=2)
         scenario.submit(deep.Refund(scenario.submit(deep.Confirm("hamlet", receipt.codes[0]), session=1)))
-        pytest.fail("the refund reads the clock")
+        pytest.fail("the refund sleeps")
 
-    assert "Refund" in steps_to_the_clock(deep.BugAfterFourCommands, scenario=refund, examples=1)[-1]
+    assert "Refund" in steps_to_the_sleep(deep.BugAfterFourCommands, scenario=refund, examples=1)[-1]
 
 
 def test_a_scenario_that_is_refused_fails_the_check_and_names_its_step() -> None:
@@ -90,7 +79,7 @@ def test_a_scenario_that_is_refused_fails_the_check_and_names_its_step() -> None
 
 @pytest.mark.parametrize("key", [(deep.Audit, "digest"), str])
 def test_samples_replace_the_generated_values_of_a_field_or_a_type(key: Any) -> None:
-    assert "Audit" in steps_to_the_clock(deep.BugBehindAnAudit, samples={key: ["f" * 64]})[-1]
+    assert "Audit" in steps_to_the_sleep(deep.BugBehindAnAudit, samples={key: ["f" * 64]})[-1]
 
 
 def test_a_query_of_the_past_is_not_compared_with_a_restored_replica() -> None:

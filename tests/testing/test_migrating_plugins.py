@@ -3,16 +3,18 @@
 import subprocess
 import sys
 import time
+from datetime import timedelta
 from itertools import count
+from uuid import uuid4
 
 import pytest
 import trio
 
-from tauraft.fsm import Index, Table, migrates
+from tauraft.fsm import Index, Table, applies, migrates
 from tauraft.server.administration.measurements import measurements
 from tauraft.server.state_machine.upgrades import activation
 from tauraft.server.state_machine.upgrades.rows import STALLING_ROWS
-from tauraft.testing import FSMViolation, MemoryCluster, SimulatedCluster, check_fsm, fsm_check
+from tauraft.testing import FSMViolation, MemoryCluster, SimulatedCluster, check_fsm
 from tauraft.testing.fsm_player import Player
 from tests.docs.pages import ROOT
 from tests.server.state_machine.upgrades.desks import NAME, Count, Fill, First, Second, Take, Write
@@ -20,6 +22,10 @@ from tests.server.state_machine.upgrades.desks import NAME, Count, Fill, First, 
 SEEN = []
 NUMBERS = count()
 WARNING = f"upgrade() of {NAME} version 2 goes through the rows of notes"
+
+
+def next_number():
+    return next(NUMBERS)
 
 
 class ReadsTheClock(First, version=2):
@@ -38,11 +44,24 @@ class KeepsAList(First, version=2):
 class Numbers(First, version=2):
     @migrates(First, "notes")
     def convert(self, key, text, context):
-        return next(NUMBERS), text
+        return next_number(), text
 
 
 class UnstableIndex(First, version=2):
     by_number: Index[int, int, str] = Index("notes", lambda text: next(NUMBERS))
+
+
+class IndexesTheTime(First, version=2):
+    by_year: Index[int, int, str] = Index("notes", lambda text: int(time.time()) // 10**9)
+
+
+class SchedulesInItsUpgrade(First, version=2):
+    def upgrade(self, from_version, context):
+        context.schedule("stamp", timedelta(0), SchedulesInItsUpgrade.stamp())
+
+    @applies
+    def stamp(self, context) -> None:
+        self.notes[0] = str(uuid4())
 
 
 class Collides(First, version=2):
@@ -61,11 +80,6 @@ class Iterates(First, version=2):
 class LooksUp(First, version=2):
     def upgrade(self, from_version, context):
         self.notes[0] = self.notes.get(1, "")
-
-
-@pytest.fixture(autouse=True)
-def _without_child_processes(monkeypatch):
-    monkeypatch.setattr(fsm_check, "first_difference", lambda fsms, sequences: None)
 
 
 def check(fsm, examples=5, rows=8):
@@ -101,14 +115,19 @@ def test_check_fsm_reports_a_migration_that_never_ran():
     ("fsm", "message"),
     [
         (ReadsTheClock, "^clock: "),
+        (IndexesTheTime, "^clock: "),
         (KeepsAList, "^state: a handler changed the global SEEN"),
         (Numbers, "^determinism: "),
-        (UnstableIndex, "^determinism: the function of the index by_number"),
+        (UnstableIndex, "^determinism: .*the function of the index by_number"),
     ],
 )
 def test_check_fsm_finds_a_nondeterministic_migration_or_index(fsm, message):
     with pytest.raises(FSMViolation, match=message):
         check(fsm)
+
+
+def test_a_command_that_an_upgrade_schedules_need_not_be_deterministic():
+    assert {"upgrade", "stamp"} <= set(check(SchedulesInItsUpgrade).reached)
 
 
 def test_check_fsm_reports_a_migration_whose_keys_collide():
@@ -187,10 +206,10 @@ def test_a_migrating_cluster_shows_its_progress_and_is_healthy(monkeypatch):
     monkeypatch.setattr("tauraft.testing.simulated_cluster.wait_for_activation", lambda world: trio.sleep(10))
     with SimulatedCluster(plugins=[First]) as cluster:
         client = cluster.client()
-        client.submit(Fill(334))
+        client.submit(Fill(500))
         urgent = [one for one in client.examine().findings if one.is_urgent]
         cluster.upgrade([First, Second])
-        line = f"{NAME} is being migrated to version 2: 167 of 334 rows (50%)"
+        line = f"{NAME} is being migrated to version 2: 250 of 500 rows (50%)"
         assert [text.partition(";")[0] for text in client.status().warnings if NAME in text] == [line]
         findings = client.examine().findings
         assert sum(line in one.text for one in findings) == 1

@@ -1,4 +1,4 @@
-"""Plugins work in a notebook, where cells run again, and where ``check_fsm`` has to skip one rule."""
+"""Plugins work in a notebook, where cells run again, and where classes have no file."""
 
 import sys
 from pathlib import Path, PurePosixPath
@@ -18,15 +18,10 @@ def notebook(monkeypatch):
     return module
 
 
-def test_the_report_says_that_hash_order_was_not_checked(notebook, capsys):
-    report = check_fsm(notebook.Good, examples=3)
-    assert list(report.skipped) == ["hash-order"] and "not defined in a file" in capsys.readouterr().err
-
-
-def test_check_fsm_detects_a_clock_read_in_a_notebook_class(notebook):
+def test_check_fsm_detects_a_side_effect_in_a_notebook_class(notebook):
     with pytest.raises(FSMViolation) as raised:
-        check_fsm(notebook.ReadsTheTime, examples=3)
-    assert raised.value.rule == "clock"
+        check_fsm(notebook.Sleeps, examples=3)
+    assert raised.value.rule == "io"
 
 
 def test_lines_of_a_cell_that_never_ran_are_reported(notebook):

@@ -130,3 +130,19 @@ def test_a_plugin_can_be_added_to_a_cluster_of_one() -> None:
         assert cluster.active_version(NAME) is None
         cluster.upgrade([Euros])
         assert cluster.active_version(NAME) == 1
+
+
+def test_an_edit_is_deployed_and_rolled_back_without_changing_earlier_results(cluster: SimulatedCluster) -> None:
+    class WithBonus(FSM, name=NAME):
+        balances: Table[str, int]
+
+        @applies(Deposit)
+        def deposit(self, command: Deposit, context: Context) -> int:
+            self.balances["mine"] += command.euros + 10
+            return self.balances["mine"]
+
+    client = cluster.client()
+    cluster.upgrade([WithBonus])
+    assert client.submit(Deposit(1)) == 12
+    cluster.upgrade([Euros])
+    assert client.submit(Deposit(1)) == 13

@@ -81,22 +81,4 @@ def rendered(names: dict[str, str]) -> dict[str, str]:
     )
     found[f"{package}/py.typed"] = ""
     found[f"tests/test_{names['package']}.py"] = text("test.py")
-    found["tests/released/version-1.txt"] = _first_record(names, found)
     return found
-
-
-def _first_record(names: dict[str, str], texts: dict[str, str]) -> str:
-    """Return the file that ``TAURAFT_RECORD=1`` would write for the generated state machine."""
-    from tauraft.testing.released.project import Source
-    from tauraft.testing.released.record import Record
-    from tauraft.testing.released.used_code import used_code
-
-    sources = {
-        path.removeprefix("src/").removesuffix(".py").removesuffix("/__init__").replace("/", "."): Source(
-            text, path, path.endswith("/__init__.py")
-        )
-        for path, text in texts.items()
-        if path.startswith("src/") and path.endswith(".py")
-    }
-    classes = [(f"{names['package']}.fsm", f"{names['class']}FSM")]
-    return Record.of(names["fsm"], 1, classes, used_code(sources.get, classes, classes)).to_text()

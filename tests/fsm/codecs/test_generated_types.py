@@ -19,7 +19,7 @@ from tauraft.fsm.declarations.flaws import flaws_of
 from tauraft.node import new_cluster
 from tauraft.node.stopped_node import stopped_node
 from tauraft.storage.backup_file import BackupFile
-from tauraft.testing import check_fsm, fsm_check
+from tauraft.testing import check_fsm
 from tests.fsm.codecs.generated_types import Case, Generator, canonical, shows
 
 NAMESPACE = "/raft/generated"
@@ -64,10 +64,7 @@ def test_a_refusal_names_the_field_or_the_table(batch):
 
 
 @pytest.mark.slow
-def test_check_fsm_generates_values_of_every_accepted_type(batch, monkeypatch):
-    monkeypatch.setattr(
-        fsm_check, "first_difference", lambda fsms, sequences: None
-    )  # no process can import the classes
+def test_check_fsm_generates_values_of_every_accepted_type(batch):
     for case, fsm in batch.fsms.items():
         report = check_fsm(fsm, examples=1, unreached="ignore")
         assert case.put.__name__ in report.reached and not report.crashes, (case, report)

@@ -1,10 +1,9 @@
-"""Checks that the plugin is deterministic, counts correctly, and survives the death of the leader."""
+"""Checks that the plugin passes ``check_fsm``, counts correctly, and survives the death of the leader."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import acme_counter.handle
 import pytest
@@ -15,14 +14,9 @@ from tauraft.errors import Refused
 from tauraft.testing import MemoryCluster, SimulatedCluster, check_fsm
 
 
-def test_replicas_cannot_differ_and_no_handler_crashes() -> None:
+def test_generated_commands_break_no_rule_and_crash_no_handler() -> None:
     report = check_fsm(AcmeCounterFSM)
     assert not report.crashes
-
-
-def test_released_code_is_unchanged() -> None:
-    """Until a cluster runs version 1, delete its file after an edit, and run ``TAURAFT_RECORD=1 pytest``."""
-    check_fsm(AcmeCounterFSM, released=Path(__file__).parent / "released/version-1.txt", examples=1, unreached="ignore")
 
 
 def test_it_adds(tauraft_cluster: MemoryCluster) -> None:

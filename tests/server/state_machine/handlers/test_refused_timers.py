@@ -8,7 +8,7 @@ import trio
 from tauraft.commands import Put
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context, applies
-from tauraft.testing import check_fsm, fsm_check
+from tauraft.testing import check_fsm
 from tests.primitives.harness import Harness
 
 SOON = timedelta(seconds=0.1)
@@ -87,8 +87,7 @@ def test_a_crash_is_not_also_reported_as_a_refusal():
     assert refusals_of(lambda: 1 / 0) == []
 
 
-def test_check_fsm_mentions_a_refused_timer_but_not_as_a_gap_or_a_crash(monkeypatch, capsys):
-    monkeypatch.setattr(fsm_check, "first_difference", lambda fsms, sequences: None)  # it starts processes
+def test_check_fsm_mentions_a_refused_timer_but_not_as_a_gap_or_a_crash(capsys):
     report = check_fsm(Fees, examples=1, scenario=lambda steps: (steps.submit(Fees.begin()), steps.advance(1)))
     line = "the timer for acme.fees/charge was refused"
     assert (str(report).count(line), capsys.readouterr().err.count(line)) == (1, 1)

@@ -8,7 +8,7 @@ import pytest
 from tauraft.fsm import FSM, Command, Context, Index, Table, applies, migrates
 from tauraft.fsm.declarations.mistakes import mistakes_of
 from tauraft.records import dataclass
-from tauraft.testing import FSMViolation, MemoryCluster, check_fsm, fsm_check
+from tauraft.testing import FSMViolation, MemoryCluster, check_fsm
 from tests.primitives.harness import Harness
 from tests.server.state_machine.upgrades.desks import activate, finish, trial_error
 
@@ -160,11 +160,6 @@ WRONG = [
     ([LosesIndexOfMixin], "removes the index by_name"),
 ]
 each_mistake = pytest.mark.parametrize(("fsms", "message"), WRONG, ids=[fsms[-1].__name__ for fsms, _ in WRONG])
-
-
-@pytest.fixture(autouse=True)
-def _without_child_processes(monkeypatch):
-    monkeypatch.setattr(fsm_check, "first_difference", lambda fsms, sequences: None)
 
 
 @each_mistake

@@ -1,4 +1,4 @@
-"""The state machine. Every replica runs its handlers for the same commands, in the order of the log."""
+"""The state machine. The leader runs its commands, and every member stores what they did. Edit it, and deploy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tauraft.fsm import FSM, Context, Table, answers, applies
 MOST: Final = 2**53
 
 
-class AcmeCounterFSM(FSM, name=FSM_NAME, version=1):
+class AcmeCounterFSM(FSM, name=FSM_NAME):
     """Stores the counters. tauraft provides snapshots, rollback, SQL, history and watches for each table."""
 
     counts: Table[str, int]
@@ -22,7 +22,7 @@ class AcmeCounterFSM(FSM, name=FSM_NAME, version=1):
         total = self.counts.get(command.name, 0) + command.amount
         if abs(total) > MOST:
             # The caller gets this error, and nothing changes. Any other exception counts as a bug, and the command is
-            # rolled back on every replica.
+            # rolled back too.
             raise Refused("too-large", f"{command.name} would be {total}; nothing changed")
         self.counts[command.name] = total
         return total
