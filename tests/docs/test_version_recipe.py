@@ -1,4 +1,4 @@
-"""Deploys the first example of docs/plugins/plugin-versions.md on three members, and the edit that the page warns of."""
+"""Deploys the first example of docs/plugins/plugin-versions.md on three real members."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ import pytest
 
 from tests.docs.members import Members
 from tests.docs.recipes import recipe_text
-from tests.polling import wait_until
 
 NAMES = ("a", "b", "c")
-SECOND_RELEASE = recipe_text("plugins/plugin-versions.md", "class KioskV2")
-FIRST_RELEASE = SECOND_RELEASE.partition("class KioskV2")[0]
+FIRST_RELEASE = recipe_text("plugins/plugin-versions.md", "count * 10")
+SECOND_RELEASE = recipe_text("plugins/plugin-versions.md", "count * 12").partition("with SimulatedCluster")[0]
 
 
 class Kiosks(Members):
@@ -27,14 +26,14 @@ class Kiosks(Members):
         self._module: Any = None
 
     def deploy(self, source: str, *names: str) -> None:
-        """Start these members with the plugin classes in ``source``."""
+        """Start these members with the plugin in ``source``."""
         self._module = ModuleType("acme_kiosk")
         self._monkeypatch.setitem(sys.modules, "acme_kiosk", self._module)
         exec(source, vars(self._module))
-        self.start(*names, plugins=[self._module.Kiosk, *self._module.Kiosk.__subclasses__()])
+        self.start(*names, plugins=[self._module.Kiosk])
 
     def order(self, id: str) -> int:
-        """Order one item with the message of version 1, and return its price."""
+        """Order one item, and return its price."""
         return self.running["a"].submit(self._module.Kiosk.order(id, 1))
 
     def totals(self) -> list[dict[str, int]]:
@@ -54,18 +53,11 @@ def kiosks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kiosks]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [[NAMES], [(name,) for name in NAMES]], ids=["all at once", "one at a time"])
-def test_a_new_version_changes_only_later_orders(kiosks: Kiosks, steps: list[tuple[str, ...]]) -> None:
+def test_an_edit_changes_only_later_orders(kiosks: Kiosks, steps: list[tuple[str, ...]]) -> None:
+    prices = {}
     for names in steps:
-        assert kiosks.order(f"before {names[0]}") == 10
+        prices[names[0]] = kiosks.order(names[0])
         kiosks.close(*names)
         kiosks.deploy(SECOND_RELEASE, *names)
-    wait_until(lambda: kiosks.order("last") == 12, "version 2 is active")
-    assert kiosks.totals() == [{f"before {names[0]}": 10 for names in steps} | {"last": 12}] * 3
-
-
-@pytest.mark.soak
-def test_an_edit_without_a_version_changes_an_acknowledged_order(kiosks: Kiosks) -> None:
-    assert kiosks.order("first") == 10
-    kiosks.close()
-    kiosks.deploy(FIRST_RELEASE.replace("count * 10", "count * 12"), *NAMES)
-    assert kiosks.totals() == [{"first": 12}] * 3
+    assert (prices["a"], kiosks.order("last")) == (10, 12)
+    assert kiosks.totals() == [prices | {"last": 12}] * 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import json
+import runpy
 import subprocess
 import sys
 import time
@@ -13,12 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 import tauraft
 from tauraft.cli.commands.new_plugin import names_of, rendered
 from tauraft.errors import InvalidCommand
-from tauraft.simulator.world import World, run_world
+from tauraft.testing import SimulatedCluster
 from tests.examples.conftest import EXAMPLES
 from tests.plugins.scratch import ScratchEnvironment
 
@@ -28,7 +28,7 @@ NAMESPACE = "/raft/acme"
 
 @pytest.fixture
 def acme(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Import version 2 of the package into this process, as a client would."""
+    """Import the second release of the package into this process, as a client would."""
     monkeypatch.syspath_prepend(PACKAGE / "v2" / "src")
     yield importlib.import_module("acme_counter")
     for name in [name for name in sys.modules if name.partition(".")[0] == "acme_counter"]:
@@ -100,14 +100,9 @@ def test_the_installed_plugin_is_discovered_and_survives_a_rolling_upgrade(
                 while any("not reachable" in warning for warning in client.status().warnings):
                     time.sleep(0.1)
             assert hits.add() == 9
-            while True:  # the new version is activated automatically after the last restart
-                try:
-                    assert hits.additions() in (1, 2)
-                    break
-                except InvalidCommand:
-                    hits.get()
             assert hits.get() == 9
             before = hits.additions()
+            assert 1 <= before <= 3
             assert hits.add() == 10
             assert hits.additions() == before + 1
             assert list(client.sql("SELECT key, value FROM acme_counter_counts")) == [("hits", 10)]
@@ -116,32 +111,20 @@ def test_the_installed_plugin_is_discovered_and_survives_a_rolling_upgrade(
             node.stop()
 
 
-def test_version_2_becomes_active_only_after_a_simulated_rolling_upgrade(acme: Any) -> None:
-    machines = importlib.import_module("acme_counter.fsm")
-    messages = importlib.import_module("acme_counter.messages")
-    both = (machines.AcmeCounterFSM, machines.AcmeCounterFSM2)
-
-    async def story(world: World) -> None:
-        world.plugins = both[:1]
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client() as client:
-            await client.opened()
-            assert await client.submit(messages.Add("hits", 5)) == 5
-            for node in world.nodes:
-                with pytest.raises(InvalidCommand):
-                    await client.query(messages.Additions("hits"))
-                await node.kill()
-                node.plugins = both
-                node.start()
-                await world.wait_until(lambda node=node: node.replica is not None)  # type: ignore[misc]
-                await trio.sleep(2)
-            assert await client.query(messages.Additions("hits")) == 1
-            assert await client.submit(messages.Add("hits")) == 6
-            assert await client.query(messages.Additions("hits")) == 2
-        world.observe()
-
-    run_world(1, story)
+def test_the_edit_is_deployed_and_rolled_back_in_the_simulator(acme: Any) -> None:
+    edited = importlib.import_module("acme_counter.fsm").AcmeCounterFSM
+    first = runpy.run_path(str(PACKAGE / "v1/src/acme_counter/fsm.py"))["AcmeCounterFSM"]
+    with SimulatedCluster(plugins=[first]) as cluster:
+        hits = acme.AcmeCounter(cluster.client(), "hits")
+        assert hits.add(5) == 5
+        with pytest.raises(InvalidCommand):
+            hits.additions()
+        cluster.upgrade([edited])
+        assert (hits.add(), hits.additions()) == (6, 1)
+        cluster.upgrade([first])
+        assert hits.add() == 7
+        cluster.upgrade([edited])
+        assert (hits.add(), hits.additions()) == (8, 2)
 
 
 @pytest.mark.slow
@@ -159,7 +142,7 @@ def without_layout(source: str) -> tuple[set[str], list[str]]:
     return {ast.unparse(one) for one in imports}, [ast.unparse(one) for one in statements if one not in imports]
 
 
-def test_version_1_matches_the_output_of_new_plugin(tmp_path: Path) -> None:
+def test_the_first_release_matches_the_output_of_new_plugin(tmp_path: Path) -> None:
     """Compares only the files under ``src``."""
     for path, text in rendered(names_of("acme-counter")).items():
         if path.startswith("src/"):

@@ -1,31 +1,22 @@
-"""Checks that the plugin is deterministic, counts correctly, and survives the death of the leader."""
+"""Checks that the plugin passes ``check_fsm``, counts correctly, and survives the death of the leader."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import acme_counter.handle
 import pytest
 from acme_counter import AcmeCounter
-from acme_counter.fsm import AcmeCounterFSM, AcmeCounterFSM2
+from acme_counter.fsm import AcmeCounterFSM
 
 from tauraft.errors import Refused
-from tauraft.fsm import FSM
 from tauraft.testing import MemoryCluster, SimulatedCluster, check_fsm
 
 
-@pytest.mark.parametrize(("version", "previous"), [(AcmeCounterFSM, None), (AcmeCounterFSM2, AcmeCounterFSM)])
-def test_replicas_cannot_differ_and_no_handler_crashes(version: type[FSM], previous: type[FSM] | None) -> None:
-    report = check_fsm(version, upgrade_from=previous)
+def test_generated_commands_break_no_rule_and_crash_no_handler() -> None:
+    report = check_fsm(AcmeCounterFSM)
     assert not report.crashes
-
-
-@pytest.mark.parametrize("version", [AcmeCounterFSM, AcmeCounterFSM2])
-def test_released_code_is_unchanged(version: type[FSM]) -> None:
-    file = Path(__file__).parent / f"released/version-{version.version}.txt"
-    check_fsm(version, released=file, examples=1, unreached="ignore")
 
 
 def test_it_adds(tauraft_cluster: MemoryCluster) -> None:

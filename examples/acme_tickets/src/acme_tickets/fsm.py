@@ -1,4 +1,4 @@
-"""The state machine, which every replica runs. A released version must never change its behaviour."""
+"""The state machine. Its handlers may be edited in any release."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -118,7 +118,7 @@ class Tickets(FSM, name=FSM_NAME, version=1):
 
 
 class TicketsV2(Tickets, version=2):
-    """Adds the revenue of each show."""
+    """Adds the revenue of each show. This needs a version, because the earlier payments must be added up."""
 
     revenue: Table[str, Decimal]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from acme_counter.messages import COUNTS, Add, Additions, Get
-from tauraft.handle import Submitter, Watch, Frame, State, check_name
+from tauraft.handle import Frame, State, Submitter, Watch, check_name
 
 
 class AcmeCounter:
@@ -34,7 +34,7 @@ class AcmeCounter:
         return self._cluster.query(Get(self.name), timeout=timeout)
 
     def additions(self, *, timeout: float | None = None) -> int:
-        """Return how often ``add`` was called. Raises ``InvalidCommand`` while the cluster runs version 1."""
+        """Return how often ``add`` was called. Raises ``InvalidCommand`` while no member has this release."""
         return self._cluster.query(Additions(self.name), timeout=timeout)
 
     def watch(self) -> Watch[int]:

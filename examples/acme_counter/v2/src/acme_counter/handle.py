@@ -33,7 +33,7 @@ class AsyncAcmeCounter:
         return await self._cluster.query(Get(self.name), timeout=timeout)
 
     async def additions(self, *, timeout: float | None = None) -> int:
-        """Return how often ``add`` was called. Raises ``InvalidCommand`` while the cluster runs version 1."""
+        """Return how often ``add`` was called. Raises ``InvalidCommand`` while no member has this release."""
         return await self._cluster.query(Additions(self.name), timeout=timeout)
 
     def watch(self) -> AsyncWatch[int]:

@@ -25,7 +25,7 @@ class Add(Command[int], fsm=FSM_NAME):
 
 @dataclass(frozen=True, slots=True)
 class Additions(Query[int], fsm=FSM_NAME):
-    """Reads how often a counter was added to. All additions before version 2 count as one."""
+    """Reads how often a counter was added to. The first release did not count that."""
 
     name: str
 
