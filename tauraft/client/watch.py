@@ -20,7 +20,9 @@ The class ``Subscriptions`` holds all watches of a session. It notifies them whe
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from tauraft import errors, records
@@ -174,7 +176,11 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
     key_of, row_of = reader.key_of, reader.row_of
     try:
         if is_state:
-            return State(revision, now_ns, tuple((key_of(key), row_of(row)) for key, row in rows))
+            pairs = [(key_of(key), row_of(row)) for key, row in rows]
+            if layouts is None:  # a member that lacks the table sends the rows in the order of their bytes
+                with suppress(TypeError):  # the caller's type for the keys may have no order
+                    pairs.sort(key=itemgetter(0))
+            return State(revision, now_ns, tuple(pairs))
         changes = tuple(
             RowChange(key_of(key), None if old is None else row_of(old), None if new is None else row_of(new))
             for key, old, new in rows

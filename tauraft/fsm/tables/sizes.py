@@ -26,6 +26,7 @@ FREE_VALUES: Final = 8
 VALUE_BYTES: Final = 48  # the size of each further field or item: a Python object and a pointer to it
 
 _SHORT_ARRAY: Final = 0x90  # the first byte of a msgpack array of up to 15 items is this value plus the item count
+_LONG_ARRAY: Final = b"\xdd"  # begins a msgpack array, and is followed by the item count in four bytes
 _CONTAINERS: Final = frozenset([*range(0x80, 0xA0), *range(0xDC, 0xE0)])  # the first bytes of maps and arrays
 _PLAIN: Final = (type(None), bool, int, float, str, bytes)
 
@@ -42,7 +43,7 @@ def row_size(key: bytes, row: bytes, is_flat: bool) -> int:
 def rows_size(keys: Sequence[bytes], rows: Sequence[bytes], is_flat: bool) -> int:
     """Return the sum of ``row_size`` over the rows of one table."""
     size = ROW_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, rows))
-    return size if is_flat else size + VALUE_BYTES * sum(map(_extra_values, [*keys, *rows]))
+    return size if is_flat else size + VALUE_BYTES * (_extra_values_of_all(keys) + _extra_values_of_all(rows))
 
 
 def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
@@ -61,6 +62,19 @@ def extra_size(schema: Schema, encoded: Sequence[bytes]) -> int:
 def is_flat(schema: Schema) -> bool:
     """Return whether no value of this type has more than ``FREE_VALUES`` fields and items."""
     return _most_values(schema) <= FREE_VALUES
+
+
+def _extra_values_of_all(encoded: Sequence[bytes]) -> int:
+    """Return the sum of ``_extra_values``. Unless containers are nested, one call into C counts all the values."""
+    containers = [data for data in encoded if len(data) > FREE_VALUES and data[0] in _CONTAINERS]
+    if len(containers) > 1:
+        arrays: list[Any] = []
+        maps: list[Any] = []
+        joined = b"".join([_LONG_ARRAY, len(containers).to_bytes(4), *containers])
+        msgpack.unpackb(joined, list_hook=arrays.append, object_pairs_hook=maps.append, strict_map_key=False)
+        if not maps and len(arrays) == len(containers) + 1:  # the last one is the array around them all
+            return sum([count - FREE_VALUES for count in map(len, arrays[:-1]) if count > FREE_VALUES])
+    return sum(map(_extra_values, containers))
 
 
 def _extra_values(data: bytes) -> int:

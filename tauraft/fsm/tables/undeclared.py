@@ -18,7 +18,7 @@ class _AsIs:
     def encode_accepted(self, value: bytes) -> bytes:
         return value
 
-    decode = encode_accepted
+    decode = encode = encode_accepted
     schema = schema_of(bytes, "")
 
 

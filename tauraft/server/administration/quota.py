@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tauraft.errors import InvalidCommand, Refused
+from tauraft.fsm import Table
 from tauraft.limits import MAX_QUOTA_BYTES, QUOTA_WARN_PERCENT
 from tauraft.protocol.system import SetQuota
 from tauraft.server.replica import Replica, name_of
@@ -27,7 +28,7 @@ def usage(replica: Replica) -> dict[str, Any]:
     """Return the fields of ``tauraft.types.Quota`` as plain values."""
     machine, quota = replica.machine, replica.machine.system.quota
     used_bytes = machine.tables.size_bytes()
-    tables = sorted([table for table in machine.tables if len(table)], key=lambda one: (-one.size_bytes, one.name))
+    tables = sorted(filter(len, _tables_and_indexes(replica)), key=lambda one: (-one.size_bytes, one.name))
     return {
         "used_bytes": used_bytes,
         "quota_bytes": quota_bytes(replica),
@@ -39,6 +40,11 @@ def usage(replica: Replica) -> dict[str, Any]:
             for one in tables
         ],
     }
+
+
+def _tables_and_indexes(replica: Replica) -> list[Table[Any, Any]]:
+    tables = replica.machine.tables
+    return [*tables, *(index.entries for table in tables for index in table.local_indexes)]
 
 
 def facts(replica: Replica) -> dict[str, Any]:
@@ -61,7 +67,7 @@ def warnings(replica: Replica) -> dict[str, str]:
     tables, limit_bytes = replica.machine.tables, quota_bytes(replica)
     used_bytes, said = tables.size_bytes(), {}
     if limit_bytes is not None and 100 * used_bytes >= QUOTA_WARN_PERCENT * limit_bytes:
-        largest = max(tables, key=lambda table: table.size_bytes)
+        largest = max(_tables_and_indexes(replica), key=lambda table: table.size_bytes)
         said["quota"] = (
             f"the state uses {100 * used_bytes // limit_bytes} % of its memory quota of {format_size(limit_bytes)}, and "
             f"its largest table is {largest.name}; commands that would exceed the quota are refused: delete data, or "
@@ -91,7 +97,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
             yield Sample(f"tauraft_quota_{name}_bytes", "gauge", float(value), labels)
     yield Sample("tauraft_quota_refusals_total", "counter", float(machine.quota_refusals), labels)
     by_plugin = Counter[str]()
-    for table in machine.tables:
+    for table in _tables_and_indexes(replica):
         by_plugin[table.owner] += table.size_bytes
     for plugin, size_bytes in sorted((+by_plugin).items()):
         yield Sample("tauraft_plugin_used_bytes", "gauge", float(size_bytes), (*labels, ("plugin", plugin)))

@@ -5,7 +5,9 @@ from dataclasses import make_dataclass
 import pytest
 
 from tauraft.fsm import Table
+from tauraft.fsm.packing import pack_bytes
 from tauraft.fsm.tables.loading import load_rows
+from tauraft.fsm.tables.sizes import row_size, rows_size
 from tauraft.protocol.system import Activate, Retire
 from tauraft.server.state_machine.effects.undeclared_tables import table_warnings
 from tests.server.state_machine.effects.mixed_code import NAME, Club, Members, Note, WithNotes, club, restarted
@@ -45,6 +47,14 @@ def test_the_size_of_a_row_does_not_depend_on_how_many_fields_its_class_has_here
     narrow.row_codec, row = wide.row_codec, wide.row_codec.decode(data)  # as if the class kept the unknown fields
     assert narrow.size_of(1, row) == wide.size_of(1, row)
     assert load_rows([narrow], [(narrow.name, b"\x01", data)]).sizes[narrow.name] == wide.size_of(1, row)
+
+
+@pytest.mark.parametrize(
+    "last", [[0] * 20, [[0] * 20], {"a": [0] * 20}, "text" * 5], ids=["flat", "nested", "map", "str"]
+)
+def test_the_size_of_many_rows_is_the_sum_of_their_sizes(last):
+    rows = [*(pack_bytes(["text"] * count) for count in range(20)), pack_bytes(last)]
+    assert rows_size(rows, rows, is_flat=False) == sum(row_size(row, row, False) for row in rows)
 
 
 def test_the_warning_says_how_to_delete_the_rows(members):
