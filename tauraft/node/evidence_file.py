@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from tauraft.fsm.declarations.attributes import all_tables
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.server.state_machine import Machine, Receipt
+from tauraft.server.state_machine import Machine, Receipt, levels
 from tauraft.storage.file_system import File, FileSystem, read_checked, with_checksum
 from tauraft.storage.log_store import LogStore
 from tauraft.util.logs import get_logger
@@ -39,11 +39,14 @@ class SavedDigests(NamedTuple):
         sums = machine.row_digests().items()
         digests = [[name, total.to_bytes(DIGEST_BYTES)] for name, total in sums if name != SYSTEM]
         # The digests leave out the rows that a migration has staged (SAFETY 94).
-        whole = whole_digest(machine) if machine.receipts.third_party and not machine.paused else b""
+        has_whole = machine.receipts.third_party and not machine.paused and machine.level < levels.LOGS_EFFECTS
+        whole = whole_digest(machine) if has_whole else b""
         return cls(machine.applied_index, digests, machine.revision, whole=whole)
 
     @classmethod
     def of_third_party(cls, machine: Machine) -> SavedDigests:
+        if machine.level >= levels.LOGS_EFFECTS:  # no receipt shows what a migration has written to other plugins
+            return cls.of_all(machine)
         machine.tables.fold(machine.tables.stale_rows)
         digests = [
             [fsm.fsm_name, sum([table.digest for table in all_tables(fsm)]).to_bytes(DIGEST_BYTES)]
@@ -55,10 +58,6 @@ class SavedDigests(NamedTuple):
     def differing(self, now: SavedDigests) -> list[str]:
         """Return the plugins that have other rows or timers in ``now``."""
         return [*dict.fromkeys(_differing(self.digests, now.digests, 1) + _differing(self.timers, now.timers, 2))]
-
-    def rescheduled(self, now: SavedDigests) -> list[str]:
-        """Return the plugins whose timers have other deadlines in ``now``."""
-        return _differing(self.timers, now.timers, 1)
 
 
 class SavedEvidence(NamedTuple):

@@ -55,7 +55,6 @@ class NodeFacts:
         facts: dict[str, Any] = {
             "release": self._release,
             "python": platform.python_version(),
-            "plugin_code": node.plugin_code.facts,
             "recursion_limit": sys.getrecursionlimit(),
             "wall_ns": node.clock.wall_ns(),
             "descriptors": system.descriptor_limit(),

@@ -3,17 +3,18 @@
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 import tauraft
 from tauraft.node.new_cluster import load_backup, read_archive
 from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.snapshots.compaction import Compaction
 from tauraft.server.state_machine import Machine, load_plugins
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft_primitives.kv.messages import Items
-from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
 
@@ -26,7 +27,7 @@ def start(tmp_path):
         options = {"data_dir": str(tmp_path / "data"), "preset": "local", "force_bootstrap": True, "discovery": []}
         return tauraft.Cluster("/raft/old", plugins=list(plugins), **options)
 
-    with without_closing_snapshots(), start(TallyV1) as cluster:
+    with start(TallyV1) as cluster:
         cluster.submit(Add("a"))
     return start
 
@@ -52,21 +53,22 @@ def test_a_graceful_shutdown_right_after_an_upgrade_leaves_a_snapshot_of_the_new
         assert cluster.submit(Add("a")) == 20
 
 
-def test_an_upgrade_does_not_make_the_rows_of_an_edited_handler_permanent(start, tmp_path, monkeypatch):
-    class Edited(TallyV1, version=1):
-        def add(self, command, context):
-            self.sums[command.name] = 7
-            return 7
+def test_a_migration_that_is_edited_before_its_snapshot_is_refused(start, monkeypatch):
+    class Edited(TallyV1, version=2):
+        def upgrade(self, old, context):
+            self.sums["a"] = 7
 
-    rounds, check = [], OldVersions._has_reliable_rows
-    monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: rounds.append(1) or check(self))
-    with start(Edited, TallyV2) as cluster:
+    monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)
+    monkeypatch.setattr(Compaction, "take_last", AsyncMock())  # as after a kill
+    with start(TallyV1, Edited) as cluster:
         wait_until(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
-        assert any("different rows" in warning for warning in cluster.status().warnings)
-        wait_until(lambda: len(rounds) >= 3, "the background task has had its chances to take a snapshot")
-        assert f"old code  {NAME} before version 2 cannot be removed yet" in printed_status(tmp_path)
-    with start(*BOTH) as cluster:
-        assert cluster.submit(Add("a")) == 20
+        cluster.kv.put("later", b"")
+    with monkeypatch.context() as patch:
+        patch.setattr(Edited, "upgrade", lambda self, old, context: self.sums.__setitem__("a", 8))
+        with pytest.raises(tauraft.PluginMissing, match=f"Either a migration of {NAME}"), start(TallyV1, Edited):
+            pass
+    with start(TallyV1, Edited) as cluster:
+        assert cluster.submit(Add("a")) == 8
 
 
 def test_the_error_for_a_backup_from_before_the_upgrade_says_that_it_needs_the_old_class(start, tmp_path):

@@ -12,7 +12,6 @@ import pytest
 
 from tauraft import Cluster, PluginMissing
 from tauraft.fsm import FSM, Command, Context, Table, applies
-from tests.node.crashes import without_closing_snapshots
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +144,7 @@ def test_a_start_with_a_class_edited_in_place_fails_and_says_which_edit_to_undo(
             "/raft/a", data_dir=tmp_path / "a", force_bootstrap=True, preset="local", plugins=[plugin], max_level=level
         )
 
-    with without_closing_snapshots(), cluster(seats(Take, Seat)) as first:
+    with cluster(seats(Take, Seat)) as first:
         first.submit(Take(1, "ann"))
         if with_snapshot:
             first.snapshot()

@@ -19,7 +19,7 @@ from tests.simulator.edits.members import assembling_members
 from tests.simulator.helpers import ask_stale, make_full
 from tests.simulator.three_members import watch
 
-pytestmark = [pytest.mark.slow, pytest.mark.untimed]
+pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.usefixtures("before_effects")]
 ORIGINAL, REWORDED = Code(puts=1), Code(puts=1, wording="wrong")
 
 

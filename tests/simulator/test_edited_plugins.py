@@ -8,15 +8,13 @@ import trio
 from tauraft.node.replay.replay_check import SAVE_EVERY_S
 from tauraft.simulator.world import run_world
 from tauraft_primitives.counters.messages import Add, Count
-from tests.node.crashes import without_quiet_snapshots
 from tests.simulator.chaos.batches import quickly
-from tests.simulator.edits.bookings import EDITS, SOLE_EDITS
+from tests.simulator.edits.bookings import ALL_EDITS, EDITS
 from tests.simulator.edits.cases import ENDINGS, SCOPES, play, start_members
 from tests.simulator.edits.customers import Customers
 from tests.simulator.edits.members import assembling_members
 
 pytestmark = pytest.mark.untimed
-SNAPSHOT_STEPS = 36  # more than the number of times that an early snapshot changes the disk
 IN_CI = {
     ("more_puts", "close", "sole", 0),
     ("fewer_timers", "kill", "sole", 0),
@@ -41,35 +39,35 @@ CASES = [
 
 
 @pytest.mark.parametrize(("edit", "ending", "scope", "seed"), CASES)
+@pytest.mark.usefixtures("before_effects")
 def test_other_data_is_intact_or_not_served(edit, ending, scope, seed):
     with quickly():
         play(edit, ending, scope, seed)
 
 
-def tier(is_in_ci):
-    return pytest.mark.slow if is_in_ci else pytest.mark.soak
+WITH_EFFECTS_IN_CI = {
+    ("random_puts", "kill", "sole"),
+    ("new_table", "power_cut", "sole"),
+    ("earlier_put_by_timer", "kill", "all_three"),
+    ("transaction_fails", "close", "one_of_three"),
+}
 
 
-@pytest.mark.parametrize("ending", ["kill", "power_cut"])
 @pytest.mark.parametrize(
-    "edit", [pytest.param(one, marks=tier(one in ("more_puts", "new_table"))) for one in SOLE_EDITS]
+    ("edit", "ending", "scope"),
+    [
+        pytest.param(*case, marks=pytest.mark.slow if case in WITH_EFFECTS_IN_CI else pytest.mark.soak)
+        for case in product(ALL_EDITS, ENDINGS, SCOPES)
+    ],
 )
-def test_a_sole_member_with_an_idle_plugin_serves_any_edit(edit, ending):
+def test_any_edit_is_served_if_the_log_has_effects(edit, ending, scope):
     with quickly():
-        assert play(edit, ending, "sole", 0, when="idle")
-
-
-@pytest.mark.parametrize("ending", ["kill", "power_cut"])
-@pytest.mark.parametrize("step", [pytest.param(one, marks=tier(one % 12 == 11)) for one in range(SNAPSHOT_STEPS)])
-def test_a_stop_during_the_early_snapshot_loses_nothing(step, ending):
-    with quickly():
-        has_served = play("more_puts", ending, "sole", step, when=step)
-    assert has_served or step < SNAPSHOT_STEPS - 1
-    assert not has_served or step > 0
+        assert play(edit, ending, scope, 0)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("scope", ["sole", "all_three"])
+@pytest.mark.usefixtures("before_effects")
 def test_timers_that_would_write_other_data_early_are_not_served(scope):
     with quickly():
         assert not play("earlier_put_by_timer", "kill", scope, 0)
@@ -77,6 +75,7 @@ def test_timers_that_would_write_other_data_early_are_not_served(scope):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.usefixtures("before_effects")
 def test_a_majority_skips_a_passed_difference_while_calls_wait(count):
     edit = EDITS["reworded_and_consumed"]
 
@@ -98,5 +97,5 @@ def test_a_majority_skips_a_passed_difference_while_calls_wait(count):
         assert await client.query(Count("later")) == 1
         assert await customers.check(members[0])
 
-    with quickly(), assembling_members(), without_quiet_snapshots():
+    with quickly(), assembling_members():
         run_world(0, story, replicas=0)

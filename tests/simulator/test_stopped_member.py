@@ -14,7 +14,7 @@ from tauraft_primitives.kv.messages import Put
 from tests.simulator.edits.bookings import NAME, Book, Code, bookings
 from tests.simulator.plugin_upgrades import NAME as ADDED, TallyV1
 
-pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0)]
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0), pytest.mark.usefixtures("before_effects")]
 ORIGINAL, OTHER_ROWS, OTHER_PUTS = bookings(Code()), bookings(Code(notes=1)), bookings(Code(puts=1))
 
 

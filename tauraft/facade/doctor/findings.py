@@ -47,7 +47,6 @@ def examination(told: Sequence[Facts]) -> Examination:
         *_of_pods(told),
         *of_the_quota.values(),
         *_of_plugins(told),
-        *_of_plugin_code(told),
         *_of_interpreters(told),
         *_of_warnings(told, reported),
     ]
@@ -241,26 +240,6 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
             "the same code can give different results (`sum()` of floats changed in Python 3.12): run one Python version "
             f"on all members, restarting {ONE_AT_A_TIME}, and then run `tauraft resume-plugin NAME`",
         )
-
-
-def _of_plugin_code(told: Sequence[Facts]) -> Iterator[Finding]:
-    """Report each plugin version whose code differs between members. This is never urgent, as many edits are harmless.
-
-    Only fingerprints with the same key can be compared, because the key stands for the interpreter.
-    """
-    groups: dict[tuple[str, int, str], dict[str, list[str]]] = {}
-    for one in told:
-        for plugin, version, key, code in one.get("plugin_code", ()):
-            groups.setdefault((plugin, version, key), {}).setdefault(code, []).append(one["name"])
-    for (plugin, version, _), members in sorted(groups.items()):
-        if len(members) > 1:
-            fewest, *others = (", ".join(names) for names in sorted(members.values(), key=len))
-            yield Finding(
-                False,
-                f"{plugin} version {version} has other code or constants on {fewest} than on {' and on '.join(others)}",
-                "if the edit changes no rows, results or timers, finish its deployment. Otherwise undo it, and make it "
-                "in a new version of the plugin",
-            )
 
 
 def _of_interpreters(told: Sequence[Facts]) -> Iterator[Finding]:

@@ -3,8 +3,7 @@
 Handlers run only in that process, so an edited script that starts beside it would silently use the old code. That
 process therefore greets its standbys with a *fingerprint* of each plugin version. A fingerprint covers the loaded
 methods, and the constants, functions and classes of the plugin's package that they name. It ignores comments,
-docstrings, line numbers and the module's name. It serves only this warning and `tauraft doctor`, which compares the
-members' fingerprints. It is never stored.
+docstrings, line numbers and the module's name. It serves only this warning, and is never stored.
 """
 
 from __future__ import annotations
@@ -38,7 +37,6 @@ class PluginCode:
 
     def __init__(self, registry: Registry) -> None:
         self._unreported: dict[bytes, tuple[str, bytes]] = {}
-        self.facts: list[tuple[str, int, str, str]] = []  # (name, version, key, fingerprint), for `tauraft doctor`
         for name, version, digest in registry.supported():
             if name in registry.catalog:
                 continue
@@ -49,7 +47,6 @@ class PluginCode:
                 with suppress(Exception):  # an unusual constant must not prevent the start
                     code = _hash((digest, _Describer(fsm).describe(fsm)))
                     self._unreported[key] = name, code
-                    self.facts.append((name, version, key.hex(), code.hex()))
         self.encoded = b"".join(key + code for key, (_, code) in self._unreported.items())
 
     def compare(self, encoded: bytes, pid: int, data_dir: str) -> None:

@@ -5,10 +5,8 @@ program has the code of the other plugins. It rebuilds the state, retires the pl
 and stores the result as a snapshot beyond the end of the log. That snapshot appears atomically. The request is deleted
 last, and repeating it changes nothing.
 
-The plugin's commands cannot simply be left out of the log: they may have changed other plugins' rows, and they have used
-revisions, which are also the ids of later sessions. The code that ran them is gone. A node that closes therefore takes a
-snapshot. If a replay has changed the plugin's rows, it keeps its *last state* instead. After a crash, the later entries are
-replayed with the edited code or with a stand-in, and the result is checked (docs/internals/plugin-reset.md).
+From level 8 on, the log has the effects of the plugin's commands, so a stand-in for the plugin gives the exact state. Older
+entries are replayed with a stand-in or the edited code, and the result is checked (docs/internals/plugin-reset.md).
 """
 
 from __future__ import annotations
@@ -32,19 +30,18 @@ from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
 from tauraft.node.replay.stopped_log import StoppedLog, continues_from, membership_after
 from tauraft.protocol.system import Activate, Resume, Retire
-from tauraft.server.replica import AVOID_REPLAYS, REPEAT_EDIT, SnapshotMover, entries_after
+from tauraft.server.replica import SnapshotMover, entries_after
 from tauraft.server.state_machine import (
-    Item,
+    Batch,
     LenientRegistry,
     Machine,
     Registry,
     decode_batch,
-    encode_batch,
     read_header,
 )
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_whole, remove_tree, write_atomically
-from tauraft.storage.log_store import LogStore, StorageFailed, StorageFull
+from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord
 from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt, SnapshotStore
 from tauraft.util.logs import get_logger
@@ -54,17 +51,8 @@ if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost
 
 REQUEST: Final = "reset-plugins"  # a file with one plugin's name on each line
-LAST_STATE: Final = "last-state"
-MAX_LAST_STATE_BYTES: Final = 32 << 20  # a larger state would delay closing, and is hardly that of an experiment
-LAST_STATE_S: Final = 5.0
+LAST_STATE: Final = "last-state"  # a folder in which releases up to 0.11.0 could leave a snapshot when they closed
 MAX_READ_BYTES: Final = 4 << 20
-EDITING: Final = (
-    "If the last run was killed while the plugin was busy, or if it reported an edited handler:\n"
-    "  1. Undo the edit.\n"
-    f"  2. {REPEAT_EDIT} If that start reports an edited handler, first restore it or accept its rows.\n"
-    f"{AVOID_REPLAYS}\n"
-    "Only a cluster that has and expects only one member accepts such an edit, and only if it can still read its data."
-)
 _log: Final = get_logger("tauraft.plugins")
 
 
@@ -72,24 +60,17 @@ class _Inexact(Exception):
     """A replay without the original code has given other results than the node had."""
 
 
-def advice(namespace: str, data_dir: str, name: str) -> str:
-    """Return the sentence with which an error or warning names the reset."""
-    command = command_line(namespace, data_dir, "reset-plugin", name)
-    return f"If you are developing {name}, you can delete its data and keep all other data with `{command}`"
-
-
 def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data_dir: str) -> PluginMissing:
-    """Add the advice to a refusal, if the refusal is about a third-party plugin that this process has."""
+    """Name the reset in a refusal, if the refusal is about a third-party plugin that this process has."""
     installed = {name for name, _, _ in registry.supported() if not is_bundled(name)}
     name = next((word for word in re.findall(r"\w+(?:\.\w+)+", str(missing)) if word in installed), None)
     if name is None:
         return missing
-    if getattr(missing, "misreads_data", False):  # such an edit is refused after a clean close too
-        return PluginMissing(f"{missing}.\n{advice(namespace, data_dir, name)}", package=missing.package)
-    # The advice for any cluster follows the steps for the likeliest case.
-    problem, *remedy = re.split(r"\. Make (?=the change in a new version)", str(missing), maxsplit=1)
-    editing = " ".join([EDITING, *(f"Otherwise, make {one}." for one in remedy)])
-    return PluginMissing(f"{problem}.\n{editing}\n{advice(namespace, data_dir, name)}", package=missing.package)
+    command = command_line(namespace, data_dir, "reset-plugin", name)
+    return PluginMissing(
+        f"{missing}.\nIf you are developing {name}, you can delete its data and keep all other data with `{command}`",
+        package=missing.package,
+    )
 
 
 class PluginReset:
@@ -123,25 +104,6 @@ class PluginReset:
                 option="name",
             )
         write_atomically(self._files, self._request, "\n".join(sorted({name, *self._requested()})).encode())
-
-    async def keep_last_state(self, machine: Machine) -> None:
-        """Store the state of a replica that has stopped, if a reset may need it. A failure is harmless."""
-        if (
-            len(machine.membership.all_members()) > 1
-            or all(is_bundled(fsm.fsm_name) for fsm in machine.active_fsms())
-            or machine.may_be_within_entry
-            or machine.tables.size_bytes() > MAX_LAST_STATE_BYTES
-        ):
-            return
-        try:
-            self._files.make_directory(self._last_state)
-            store = self._store_in(self._last_state)
-            store.open()
-            with trio.move_on_after(LAST_STATE_S):
-                await self._mover_of(store).take(machine, lambda: True)
-                store.reap(1)
-        except (OSError, StorageFailed, StorageFull, SnapshotCorrupt) as error:
-            _log.debug("cannot write %s: %s", self._last_state, error)
 
     async def rescue_last_state(self) -> None:
         """Make the last state a snapshot, if callers saw exactly that state and a replay would give another one.
@@ -192,19 +154,20 @@ class PluginReset:
                 self._drop_request()
                 raise DataDirectoryError(
                     f"{listed} was not reset, and nothing has changed: replaying the log {inexact}. "
-                    "Undo the edit, start and close the node once, and then repeat the edit and the reset",
+                    "Undo the edit, run the node until `tauraft status` says that plugins may be edited, and then repeat "
+                    "the edit and the reset",
                     path=self._folder,
                 ) from None
         commands = [command for name in names for command in (Retire(name), Resume(name))]
-        items = [Item(0, 0, 0, 0, encode_message(command)) for command in commands]
-        data = encode_batch(machine.now_ns, machine.wall_ns, self._record.me.peer_id, items)
+        items = [(0, 0, 0, 0, encode_message(command)) for command in commands]
+        data = Batch(machine.now_ns, machine.wall_ns, self._record.me.peer_id, items, skips_timers=True).encode()
         machine.apply(Entry(machine.applied_index + 1, machine.applied_term, EntryKind.BATCH, data))
         await self._mover_of(self._store_in(self._snapshots)).take(machine, lambda: True)
         remove_tree(self._files, self._last_state)
         self._drop_request()
         doubt = (
-            ". The node's last state was not kept, so its last commands ran again without their earlier code. Check "
-            "what they wrote to other plugins, and the writes that followed them"
+            ". Its last commands or its migration ran again without their earlier code. Check what they wrote to other "
+            "plugins, and the writes that followed them"
         )
         _log.warning(
             "%s: the data of %s was deleted, as requested%s", self._namespace, listed, "" if is_checked else doubt
@@ -229,16 +192,22 @@ class PluginReset:
                 machine.activation.abandon_migration(machine.paused)
             return machine, not stopped.unchecked_from
 
+        unchecked, with_stand_in = None, ""
+        try:
+            unchecked, is_checked = await replay(LenientRegistry(self._node.registry, names, runs_edited=False))
+            if is_checked:
+                return unchecked, True
+        except _Inexact as inexact:
+            with_stand_in = str(inexact)
         try:
             return await replay(LenientRegistry(self._node.registry, names, runs_edited=True))
         except _Inexact as inexact:
             with_edit = str(inexact)
         except (PluginMissing, SnapshotCorrupt) as error:
             with_edit = f"fails ({error})"
-        try:
-            return await replay(LenientRegistry(self._node.registry, names, runs_edited=False))
-        except _Inexact as inexact:
-            raise _Inexact(f"with the installed code {with_edit}. Leaving out {', '.join(names)} {inexact}") from None
+        if unchecked is None:
+            raise _Inexact(f"with the installed code {with_edit}. Leaving out {', '.join(names)} {with_stand_in}")
+        return unchecked, False
 
     async def _load(
         self, registry: Registry, log: LogStore, saved: SavedEvidence, directory: str, newest: Manifest | None

@@ -1,8 +1,9 @@
 """Replays a log that no replica is running, and finds out what is lost if other code wrote that log.
 
-The log has commands but no answers, so the evidence is that of an ordinary start (docs/internals/replays.md): receipts,
-saved digests, and the ids of the sessions that sent the commands. ``tauraft recover`` reports what this module finds, and
-``tauraft reset-plugin`` refuses to go on (docs/internals/new-clusters.md).
+Below level 8, the log has commands but no answers. The evidence is that of an ordinary start (docs/internals/replays.md):
+receipts, saved digests, and the ids of the sessions that sent the commands. From level 8 on, only a migration needs
+third-party code, so other entries are exact if the earlier ones were. ``tauraft recover`` reports what this module finds,
+and ``tauraft reset-plugin`` refuses to go on (docs/internals/new-clusters.md).
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.packing import unpack_bytes
 from tauraft.node.evidence_file import SavedDigests, SavedEvidence
 from tauraft.protocol import AnswerKind
-from tauraft.server.replica import SnapshotMover, entries_after
-from tauraft.server.state_machine import Machine, UnopenedSessions, receipts_in
+from tauraft.server.replica import SnapshotMover, entries_after, versions_of
+from tauraft.server.state_machine import Machine, UnopenedSessions, levels, receipts_in
 from tauraft.storage.log_store import LogStore
 from tauraft.util.names import SYSTEM
 
@@ -84,16 +85,25 @@ class StoppedLog:
         sessions = UnopenedSessions(machine.revision)
         for entry in entries_after(self._log, start):
             commands_before, has_receipt = machine.user_commands, entry.index in machine.receipts.expected
+            is_old, versions = machine.level < levels.LOGS_EFFECTS, versions_of(machine)
             if entry.kind is EntryKind.BATCH:
-                self._apply(entry, sessions)
+                self._apply(entry, sessions, may_differ=is_old or self._is_in_doubt)
             else:
                 machine.skip(entry.index, entry.term)
                 machine.membership = membership_after(machine.membership, entry)
+            is_switch = not is_old and any(
+                0 < versions.get(name, 0) < now for name, now in versions_of(machine).items()
+            )
             self._has_other_code |= has_other_code() or bool(self.changed)
-            self._check(lacks_receipt=not has_receipt and machine.user_commands != commands_before)
+            ran_commands = is_old and machine.user_commands != commands_before
+            self._check(lacks_receipt=is_switch or (ran_commands and not has_receipt))
             yield entry
 
-    def _apply(self, entry: Entry, sessions: UnopenedSessions) -> None:
+    @property
+    def _is_in_doubt(self) -> bool:
+        return bool(self.changed or self.lost or self.differing or self.unchecked_from)
+
+    def _apply(self, entry: Entry, sessions: UnopenedSessions, *, may_differ: bool) -> None:
         machine = self.machine
         outcomes, events = machine.apply(entry)
         if (difference := machine.receipts.difference) is not None:
@@ -101,7 +111,7 @@ class StoppedLog:
             machine.receipts.difference, self._matched_at = None, 0
         unopened = sessions.find(outcomes, events)
         failed = {outcome[:2] for outcome in outcomes if outcome.kind is AnswerKind.ERROR}
-        for session, sequence, _, _, payload, *_ in machine.batch_of(entry).items if failed else ():
+        for session, sequence, _, _, payload, *_ in machine.batch_of(entry).items if failed and may_differ else ():
             if (session, sequence) in failed:
                 for plugin, tag in commands_in(payload):
                     if session in unopened:
@@ -112,14 +122,18 @@ class StoppedLog:
     def _check(self, *, lacks_receipt: bool) -> None:
         """Check the entry that was applied last. Pass whether it ran commands for which there is no receipt."""
         machine, saved = self.machine, self._saved
+        is_switch_checked = False
         if machine.applied_index == saved.of_third_party.entry:
+            is_switch_checked = (
+                machine.level >= levels.LOGS_EFFECTS and machine.revision == saved.of_third_party.revision
+            )
             self._compare(saved.of_third_party, SavedDigests.of_third_party(machine))
         if machine.applied_index == saved.of_all.entry:
             self._compare(saved.of_all, SavedDigests.of_all(machine))
             self.unchecked_from = 0
             if not self.differing:
                 self._failed, self._matched_at = Tally(), machine.applied_index
-        elif self._has_other_code and lacks_receipt:
+        elif self._has_other_code and lacks_receipt and not is_switch_checked:
             self.unchecked_from = self.unchecked_from or machine.applied_index
 
     def _compare(self, saved: SavedDigests, now: SavedDigests) -> None:

@@ -182,7 +182,6 @@ def warnings(replica: Replica) -> list[str]:
         if row.suspended
     ]
     said += replica.machine.warnings
-    said.append(replica.applying.timer_repairs.warning())
     said.append(_of_hold_off(replica))
     said.append(start_obstacle(replica) or held_back(replica))
     said += _of_upgrades(replica)

@@ -34,13 +34,12 @@ from tauraft.server.replica.idle.coalescer import Coalescer
 from tauraft.server.replica.maintenance.old_versions import RETIRED, versions_of
 from tauraft.server.replica.maintenance.periodic import Whereabouts
 from tauraft.server.replica.maintenance.quota_keeper import MAX_AUTOMATIC_BYTES, capacity_bytes
-from tauraft.server.replica.opening import make_recorder, open_replica
+from tauraft.server.replica.opening import open_replica
 from tauraft.server.replica.pacer import Timing
 from tauraft.server.replica.proposing.renewal_lane import is_renewal
 from tauraft.server.replica.reads import confirm_read
 from tauraft.server.replica.replica import Replica
 from tauraft.server.replica.replica_config import ReplicaConfig
-from tauraft.server.replica.result_check import AVOID_REPLAYS, REPEAT_EDIT
 from tauraft.server.replica.service_interface import LeaderInfo, ServedReplica, Suspension
 from tauraft.server.replica.snapshots.compaction import LAST_S
 from tauraft.server.replica.snapshots.mover import SnapshotMover, run_at_once
@@ -51,5 +50,5 @@ __all__ = [
     "Authority", "BackupReport", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "is_renewal", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "start_obstacle", "unavailable_reason", "voters_running",
     "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes", "RETIRED", "versions_of", "entries_after", "LAST_S",
-    "AVOID_REPLAYS", "REPEAT_EDIT", "make_recorder", "Trouble", "LogEnd", "Gate", "Rivals", "RIVAL_SILENCE_NS",
+    "Trouble", "LogEnd", "Gate", "Rivals", "RIVAL_SILENCE_NS",
 ]  # fmt: skip

@@ -21,10 +21,8 @@ class Trouble(Flag):
     RESYNCING = auto()  # the replica waits for the leader's state, because its own is wrong
     LOADING = auto()  # the state is a large snapshot on disk, whose rows are not in memory yet
     RESULTS_DIFFER = auto()  # an entry had other effects than in its first run (SAFETY 99)
-    OWN_ROWS_DIFFER = auto()  # a replay has changed a plugin's own rows, but nothing else
     REPLAYING = auto()  # committed entries of the replay are left, which may still show that the state is wrong
     TAIL_UNAPPLIED = auto()  # the log still has entries of the replay, whether they are committed or not
-    CHECK_UNFINISHED = auto()  # the replay has not passed its last index, even if the log no longer reaches it
     STAGED_ROWS_MISSING = auto()  # other replicas may have a migration's tables that this one lacks (SAFETY 94)
     WITHIN_ENTRY = auto()  # an error, such as a lack of memory, may have left an entry half applied
     DISSOLVED = auto()  # the cluster has dissolved into another one
@@ -51,7 +49,6 @@ class Condition:
     snapshot_refusal: str  # why not even a snapshot that is due or requested may be taken, or ""
     is_in_doubt: bool  # the state is incomplete, or may yet turn out to be wrong
     has_differed: bool
-    is_checked: bool  # an early snapshot need not wait for more evidence
     is_whole: bool  # the state of the stopped replica may be written
     may_save: bool  # a close may take a last snapshot
     may_save_digests: bool
@@ -63,7 +60,7 @@ class Condition:
 def condition_of(troubles: Trouble) -> Condition:
     """Return what a replica with these troubles may do."""
     wrong = troubles & (Trouble.SPLIT | Trouble.RESULTS_DIFFER)
-    differed = troubles & (Trouble.RESULTS_DIFFER | Trouble.OWN_ROWS_DIFFER)
+    differed = troubles & Trouble.RESULTS_DIFFER
     replacing = troubles & (Trouble.RESYNCING | Trouble.LOADING)
     doubt = replacing | troubles & (Trouble.SPLIT | Trouble.REPLAYING | Trouble.STAGED_ROWS_MISSING)
     stopped, torn = troubles & Trouble.PLUGIN_MISSING, troubles & Trouble.WITHIN_ENTRY
@@ -75,12 +72,11 @@ def condition_of(troubles: Trouble) -> Condition:
         snapshot_refusal=next((text for trouble, text in _SNAPSHOT_REFUSALS.items() if trouble in troubles), ""),
         is_in_doubt=bool(doubt),
         has_differed=bool(differed),
-        is_checked=not (doubt or Trouble.CHECK_UNFINISHED in troubles),
         is_whole=not (doubt or stopped or torn),
         may_save=not (doubt or differed),
         may_save_digests=not (doubt or differed or torn),
         may_back_up=not (doubt or stopped or torn or Trouble.DISSOLVED in troubles),
-        may_drop_old_versions=not (doubt or stopped or troubles & (Trouble.TAIL_UNAPPLIED | Trouble.OWN_ROWS_DIFFER)),
+        may_drop_old_versions=not (doubt or stopped or Trouble.TAIL_UNAPPLIED in troubles),
     )
 
 

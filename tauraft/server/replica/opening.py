@@ -26,7 +26,7 @@ from tauraft.server.replica.snapshots.mover import SnapshotMover
 from tauraft.server.replica.stored_log import StoredLog, last_membership
 from tauraft.server.sql.history import HistoryFiles, seal_lines
 from tauraft.server.sql.recorder import MAX_MEMORY_BYTES, Recorder
-from tauraft.server.state_machine import Machine, PluginErrors, RefusedTimers
+from tauraft.server.state_machine import Machine, PluginErrors, RefusedTimers, levels
 from tauraft.storage.file_system import RealFileSystem
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord
@@ -105,8 +105,9 @@ def open_replica(
             hard_state = HardState(snapshot.term)
         store.reset_at(snapshot, hard_state)
     log = StoredLog(store, snapshot)
-    if machine.receipts.third_party and snapshot.membership.all_members() == {record.me}:
-        log.hidden_through = snapshot.index  # the plugin may have been edited since (SAFETY 100)
+    has_old_log = machine.receipts.third_party and machine.level < levels.LOGS_EFFECTS
+    if has_old_log and snapshot.membership.all_members() == {record.me}:
+        log.hidden_through = snapshot.index  # up to 0.11.0, a sole member accepted edits at a snapshot (SAFETY 100)
     config = RaftConfig(
         me=record.me,
         cluster_id=record.cluster_id,
@@ -131,7 +132,7 @@ def open_replica(
         open_channel(sink),
         cluster_clock,
         snapshots,
-        make_recorder(machine, snapshots, record, parts),
+        _make_recorder(machine, snapshots, record, parts),
         parts,
         is_tail_suspect=recovered.is_tail_suspect,
     )
@@ -152,7 +153,7 @@ def _is_only_voter(me: Member, membership: Membership) -> bool:
     return membership.voters | membership.outgoing == {me}
 
 
-def make_recorder(machine: Machine, snapshots: SnapshotMover, record: MemberRecord, parts: ReplicaConfig) -> Recorder:
+def _make_recorder(machine: Machine, snapshots: SnapshotMover, record: MemberRecord, parts: ReplicaConfig) -> Recorder:
     """Return the recorder of the member's history. Open it before ``machine`` applies an entry."""
     directory = parts.history_directory
 

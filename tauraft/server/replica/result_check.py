@@ -22,18 +22,13 @@ from tauraft.server.state_machine import (
     Outcome,
     SessionEvent,
     UnopenedSessions,
+    levels,
     receipts_in,
 )
 from tauraft.storage.log_store import LogStore
 from tauraft.util.names import is_bundled
 
 DIFFERED_AGAIN: Final = "its effects on other data differed between members again, soon after they had been repaired"
-# The advice for a cluster of one member, which all messages about an edited plugin share.
-REPEAT_EDIT: Final = "Start and close the node once, and then repeat the edit."
-AVOID_REPLAYS: Final = (
-    "Next time, close the node before an edit. With signals=True, SIGTERM closes it. A kill is as good only while the "
-    "plugin is idle, and until the node has used up its budget for early snapshots."
-)
 
 
 class ResultCheck:
@@ -41,7 +36,7 @@ class ResultCheck:
 
     def __init__(self, raft: Raft, machine: Machine, store: LogStore) -> None:
         self.replay_end: Index = 0  # the log's last index at the start, or 0 if there is no replay to check any more
-        self.has_own_rows_differed = False  # set by ``node.replay.replay_check``, like the next four attributes
+        # ``node.replay.replay_check`` sets the next four attributes.
         self.check_saved: Callable[[], object] = lambda: None  # called after each replayed entry
         self.forget_saved: Callable[[], object] = lambda: None
         self.saved_at: Index = 0
@@ -60,16 +55,13 @@ class ResultCheck:
         start = raft.log.applied
         if store.last_index > start and not all(is_bundled(name) for name, *_ in machine.registry.supported()):
             self.replay_end = store.last_index
-            self._receipts.expect(receipts_in(entries_after(store, start)), start)
+            if machine.level < levels.LOGS_EFFECTS:
+                self._receipts.expect(receipts_in(entries_after(store, start)), start)
 
     @property
     def troubles(self) -> Trouble:
-        return (
-            Trouble.REPLAYING.when(self._machine.applied_index < min(self.replay_end, self._raft.commit))
-            | Trouble.TAIL_UNAPPLIED.when(not self.may_propose)
-            | Trouble.CHECK_UNFINISHED.when(self.replay_end)
-            | Trouble.OWN_ROWS_DIFFER.when(self.has_own_rows_differed)
-        )
+        is_replaying = self._machine.applied_index < min(self.replay_end, self._raft.commit)
+        return Trouble.REPLAYING.when(is_replaying) | Trouble.TAIL_UNAPPLIED.when(not self.may_propose)
 
     @property
     def may_propose(self) -> bool:
@@ -80,7 +72,7 @@ class ResultCheck:
         """Look for evidence in the entry that was just applied. Call this while ``replay_end`` is set."""
         machine, receipts = self._machine, self._receipts
         if machine.generation == self._generation and receipts.difference is None:
-            is_unopened = bool(self._unopened.find(outcomes, events))
+            is_unopened = machine.level < levels.LOGS_EFFECTS and bool(self._unopened.find(outcomes, events))
             self.has_met_unopened |= is_unopened
             self.check_saved()
             # The first run may have dropped these commands too, so better evidence takes precedence.
@@ -123,10 +115,19 @@ class ResultCheck:
         return 0 if self._all_reached_ns is None else now_ns - self._all_reached_ns
 
     def describe(self, difference: Difference) -> str:
-        return (
+        found = (
             f"applying the log up to entry {difference.index} changed {difference.what} in another way than when "
-            f"those entries first ran. A handler of {' or '.join(self._suspects(difference))} was edited without a "
-            "new version, or is not deterministic"
+            "those entries first ran"
+        )
+        suspects = " or ".join(self._suspects(difference))
+        if self._machine.level < levels.LOGS_EFFECTS:
+            return (
+                f"{found}. They are from before cluster level {levels.LOGS_EFFECTS}, so they run the installed handlers, "
+                f"and a handler of {suspects} was edited or is not deterministic"
+            )
+        return (
+            f"{found}. Either a migration of {suspects}, or a handler in an entry from before cluster level "
+            f"{levels.LOGS_EFFECTS}, was edited or is not deterministic, or this member's memory is faulty"
         )
 
     def awaits_skip(self, difference: Difference) -> bool:
@@ -143,21 +144,21 @@ class ResultCheck:
 
     def refusal(self, difference: Difference) -> PluginMissing:
         """Return the error for a replica that has found ``difference``, and cannot fetch another member's state."""
-        is_alone = len(self._raft.membership.all_members()) == 1
-        redo = f"{REPEAT_EDIT} If that start reports an edited handler, first accept its rows as the report says."
+        is_old = self._machine.level < levels.LOGS_EFFECTS
+        when = f"`tauraft status` says that {'plugins may be edited' if is_old else 'no old code is needed any more'}"
         lines = [
             f"{self.describe(difference)}. No other member has supplied the right state, so this node does not serve; "
             "its data is unchanged.",
             "To keep all data:",
             "  1. Restore the code with which this node last served.",
-            f"  2. {redo if is_alone else 'Make the change in a new version.'}",
+            f"  2. Start the node, and deploy the edit once {when}.",
             "If that code is lost, wrong or not deterministic, stop all members and do one of these:",
             f"  - Accept the installed code's results with `{self.recover_command} --plugin MODULE:CLASS`.",
             f"  - Delete the plugin's data by passing `--without {self._suspects(difference)[0]}` instead.",
             "Either can lose what the plugin wrote to other plugins, and later writes that depend on it. The command "
             "lists them before it asks.",
         ]
-        return PluginMissing("\n".join([*lines, AVOID_REPLAYS] if is_alone else lines))
+        return PluginMissing("\n".join(lines))
 
     def _suspects(self, difference: Difference) -> list[str]:
         return sorted(difference.suspects or [fsm.fsm_name for fsm in self._receipts.third_party]) or ["NAME"]

@@ -8,8 +8,7 @@ newest dropped frame. Reading from an earlier revision raises ``Compacted``.
 
 History is also lost in these cases:
 
-- The process starts again. The change log then holds the changes since the last snapshot, and earlier ones only if
-  ``node.replay.recent_changes`` has stored them.
+- The process starts again. The change log then holds the changes since the last snapshot.
 - A snapshot is installed. The old frames no longer lead to the current state, so all of them are dropped.
 - A plugin is upgraded. Its older rows no longer fit its tables, so that plugin's history becomes unreadable.
   ``base_of`` returns the revision from which a plugin can still be read.
@@ -169,14 +168,6 @@ class ChangeLog:
         self.base = self.revision = revision
         self.now_ns = now_ns
         self.restarts += 1
-
-    def prepend(self, base: int, reshaped_at: dict[str, int], frames: Sequence[RevisionChanges]) -> None:
-        """Add the frames that lead from the revision ``base`` to a snapshot that has just been loaded."""
-        totals = self.total_bytes, self.replaced_bytes  # these measure new changes
-        self.base, self.reshaped_at = base, reshaped_at
-        for frame in frames:
-            self.record([frame])
-        self.total_bytes, self.replaced_bytes = totals
 
     def _evict(self) -> None:
         while self._bytes > self._max_bytes:

@@ -247,18 +247,3 @@ def test_the_network_is_not_blamed_for_a_connected_member_that_could_not_be_exam
 def test_the_advice_for_a_missing_connection_names_the_port(second: dict[str, Any], third: dict[str, Any]) -> None:
     findings = examination([member("a"), second, third]).findings
     assert any("firewalls" in one.advice and "c at 10.0.0.99:4001" in one.advice for one in findings)
-
-
-def with_code(name: str, code: str, *, version: int = 1, key: str = "3.11") -> dict[str, Any]:
-    return member(name, plugin_code=[["acme.billing", version, key, code], ["acme.notes", 1, key, "same"]])
-
-
-def test_different_code_for_one_version_names_the_minority_and_is_not_urgent() -> None:
-    (finding,) = examination([with_code("a", "old"), with_code("b", "new"), with_code("c", "old")]).findings
-    assert finding.text == "acme.billing version 1 has other code or constants on b than on a, c"
-    assert not finding.is_urgent
-
-
-@pytest.mark.parametrize("other", [with_code("c", "new", version=2), with_code("c", "new", key="3.14"), member("c")])
-def test_code_is_not_compared_across_versions_interpreters_or_with_an_older_member(other: dict[str, Any]) -> None:
-    assert not examination([with_code("a", "old"), with_code("b", "old"), other]).findings

@@ -4,8 +4,14 @@ import sys
 from types import ModuleType
 
 import pytest
+import trio
 
 import tauraft
+from tauraft.engine.engine import SystemClock
+from tauraft.node.evidence_file import FILE
+from tauraft.node.replay.plugin_reset import LAST_STATE
+from tauraft.server.replica import SnapshotMover, run_at_once
+from tauraft.storage.snapshot_store import SnapshotStore
 
 SOURCE = """
 from dataclasses import dataclass
@@ -41,13 +47,26 @@ class Seats(FSM, name="acme.seats"):
 """
 LOG = "    log: Table[int, str]\n"
 NEW_PRICE, NEW_TABLE = ("Seat(10)", "Seat(20)"), (LOG, LOG + "    notes: Table[str, str]\n")
+NEW_QUERY = "    @answers", "    @answers\n    def count(self) -> int:\n        return 0\n    @answers"
 ONE_MORE_REVISION = "return 0", "return context.new_revision()"
 REWORDED = 'b"reserved"', 'b"taken"'
-EXPIRY_PUTS = "del self.seats[seat]", 'context.run(Put(seat, b"%d" % self.seats.pop(seat).price))'
+
+
+def leave_last_state(directory, cluster):
+    """Run ``cluster``, and store its final state as releases up to 0.11.0 could. Return the folder of that state."""
+    with cluster:
+        replica, secret = cluster._host.replica, cluster._host.replica.snapshots._store._secret
+    (member,) = directory.rglob(FILE)
+    (folder := member.with_name(LAST_STATE)).mkdir()
+    store = SnapshotStore(str(folder), secret=secret)
+    store.open()
+    trio.run(SnapshotMover(store, SystemClock(), run_at_once, "").take, replica.machine, lambda: True)
+    return folder
 
 
 class Author:
-    def __init__(self, directory, monkeypatch):
+    def __init__(self, directory, monkeypatch, **options):
+        self._options = options
         self.directory, self._monkeypatch = directory, monkeypatch
         self.source = SOURCE
 
@@ -58,7 +77,7 @@ class Author:
         self._monkeypatch.setitem(sys.modules, "acme_seats", module)
         exec(self.source.replace(old, new), vars(module))
         self.seats = module.Seats
-        options = {"preset": "local", "expect": 1, "discovery": [], **options}
+        options = {"preset": "local", "expect": 1, "discovery": [], **self._options, **options}
         return tauraft.Cluster("/raft/seats", data_dir=self.directory / folder, plugins=[self.seats], **options)
 
     def reserve(self, name, *edit, **options):

@@ -15,7 +15,7 @@ from tauraft.node.replay import plugin_reset
 from tauraft.server.replica import SnapshotMover
 from tauraft.server.replica.maintenance.migrator import Migrator
 from tests.fsm.plugins_of import NAME, message, record
-from tests.node.crashes import without_closing_snapshots
+from tests.node.replay.authors import leave_last_state
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ class Notes(FSM, name="acme.notes"):
         return len(self.texts)
 
 
-def jobs(*, row=(), command=(), counts=False, factor=1):
+def jobs(*, row=(), command=(), counts=False):
     """Return an edition of a plugin. ``row`` and ``command`` are added fields, and ``counts`` makes it use a counter."""
     job, submit = record("Job", ("size", int), *row), message("Submit", Command[None], ("name", str), *command)
 
@@ -45,7 +45,7 @@ def jobs(*, row=(), command=(), counts=False, factor=1):
 
         @applies(submit)
         def submit_job(self, sent, context):
-            self.jobs[sent.name] = job(factor, *[0] * len(row))
+            self.jobs[sent.name] = job(1, *[0] * len(row))
             context.schedule(sent.name, timedelta(hours=1), sent)
             if counts:
                 context.run(Add("jobs", 1))
@@ -129,26 +129,18 @@ def developer(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(("edit", "snapshot"), [(NEW_ROW, True), (NEW_COMMAND, False)])
-def test_the_remedy_in_the_refusal_resets_the_plugin_and_keeps_its_writes_to_others(developer, edit, snapshot):
+def test_the_remedy_in_the_refusal_resets_the_plugin_and_keeps_its_writes_to_others(developer, edit, snapshot, caplog):
     others = developer.work(jobs(counts=True), snapshot=snapshot)
     refusal = developer.refusal(jobs(**edit))
     assert "priority" in refusal
     developer.follow(refusal)
     developer.assert_is_reset(jobs(**edit), others)
-
-
-@without_closing_snapshots()
-def test_the_remedy_in_the_edited_handler_warning_resets_the_plugin(developer):
-    others = developer.work(jobs())
-    with developer.start(jobs(factor=2)) as cluster:
-        (warning,) = [text for text in cluster.status().warnings if NAME in text]
-    developer.follow(warning)
-    developer.assert_is_reset(jobs(factor=2), others)
+    assert "deleted, as requested" in caplog.text and "ran again" not in caplog.text
 
 
 @pytest.mark.parametrize(("edit", "counts"), [(NEW_ROW, True), (NEW_COMMAND, False)])
-@without_closing_snapshots()
-def test_a_reset_after_a_crash_keeps_other_data(developer, edit, counts):
+@pytest.mark.usefixtures("before_effects")
+def test_a_reset_that_replays_an_old_log_keeps_other_data(developer, edit, counts):
     others = developer.work(jobs(counts=counts))
     assert developer.reset()[0] == 0
     developer.assert_is_reset(jobs(counts=counts, **edit), others)
@@ -164,7 +156,6 @@ def test_a_reset_after_a_crash_keeps_other_data(developer, edit, counts):
     ids=["digests", "sessions", "receipts"],
 )
 @pytest.mark.usefixtures("old_levels")
-@without_closing_snapshots()
 def test_a_reset_after_a_crash_is_refused_if_other_data_would_change(developer, monkeypatch, level, snapshot, text):
     monkeypatch.setenv("TAURAFT_MAX_LEVEL", str(level))
     others = developer.work(jobs(counts=True), snapshot=snapshot)
@@ -226,7 +217,6 @@ def test_opening_a_directory_again_with_a_redefined_plugin_warns_only_while_it_i
             assert "restart the kernel" in caplog.text
 
 
-@without_closing_snapshots()
 def test_a_plugin_that_was_upgraded_before_a_crash_can_be_reset_to_its_first_version(developer):
     first = jobs()
     developer.work(first, snapshot=True)
@@ -239,7 +229,6 @@ def test_a_plugin_that_was_upgraded_before_a_crash_can_be_reset_to_its_first_ver
     developer.assert_is_reset(jobs(**NEW_COMMAND), others)
 
 
-@without_closing_snapshots()
 def test_a_plugin_can_be_reset_in_the_middle_of_its_migration(developer, monkeypatch):
     first = jobs()
     developer.work(first)
@@ -256,15 +245,13 @@ def test_a_plugin_can_be_reset_in_the_middle_of_its_migration(developer, monkeyp
             cluster.snapshot()
             cluster.kv.put("a", b"during the migration")
             others = developer.others(cluster)
-    developer.lose_digests()
     developer.follow(developer.refusal(jobs(**NEW_ROW)))
     developer.assert_is_reset(jobs(**NEW_ROW), others)
 
 
-@without_closing_snapshots()
-def test_a_reset_after_a_reported_edit_uses_the_last_state(developer):
+@pytest.mark.usefixtures("before_effects")
+def test_a_reset_uses_the_last_state_that_an_earlier_release_has_left(developer):
     others = developer.work(jobs(counts=True))
-    with developer.start(jobs(counts=True, factor=2)):
-        pass
+    leave_last_state(developer.state, developer.start(jobs(counts=True)))
     developer.reset()
     developer.assert_is_reset(jobs(**NEW_COMMAND), others)

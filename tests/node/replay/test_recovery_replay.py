@@ -1,6 +1,7 @@
 """``tauraft recover`` keeps the other plugins' writes when it replays a log with other code, or reports what it cannot."""
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import CliRunner
@@ -10,8 +11,9 @@ from tauraft.cli.main import root
 from tauraft.commands import Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, session_ended
 from tauraft.node.evidence_file import FILE as DIGESTS
+from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.snapshots.compaction import Compaction
 from tests.fsm.plugins_of import NAME, message
-from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("old_levels")]
@@ -75,8 +77,7 @@ class Operator:
 
 @pytest.fixture
 def operator(tmp_path):
-    with without_closing_snapshots():
-        yield Operator(tmp_path / "node")
+    return Operator(tmp_path / "node")
 
 
 def write_by_revision(cluster, key):
@@ -204,6 +205,51 @@ def test_receipts_keep_later_conditional_writes_and_name_the_write_that_is_lost(
     assert f"for the rows of tauraft.kv (1 in entry {index})." in told["warnings"][0]
     with operator.start(Things) as cluster:
         assert (cluster.kv.get("a").value, cluster.kv.get("nested")) == (b"2", None)
+
+
+def work_with_effects(operator, snapshot=False):
+    """Write through the plugin in two sessions, and return the keys with their revisions."""
+    operator.level = None
+    for key in "ab":
+        with operator.start(Things) as cluster:
+            if snapshot and key == "b":
+                cluster.snapshot()
+            cluster.transaction(Work(3, f"nested {key}"), Put(f"beside {key}", b"1"))
+            write_by_revision(cluster, key)
+            with pytest.raises(tauraft.Refused):
+                cluster.kv.put(key, b"3", if_revision=1)
+            entries = list(cluster.kv.items(""))
+    return entries
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.parametrize("options", [(), WITH, WITHOUT], ids=["no code", "edited code", "without"])
+def test_a_recovery_of_effects_keeps_every_write_and_has_no_warning(operator, monkeypatch, options, snapshot):
+    entries = work_with_effects(operator, snapshot)
+    monkeypatch.setitem(globals(), "Put", lambda key, value: tauraft.commands.Put(key, b"edited"))
+    told = operator.recover(*options)
+    assert (told["warnings"], told["not_run"]) == ([], 0)
+    with operator.start(Things) as cluster:
+        wait_until(lambda: not [text for text in cluster.status().warnings if "suspended" in text], "resumed")
+        assert list(cluster.kv.items("")) == entries
+        assert cluster.query(Rows()) == (() if options == WITHOUT else ("ended", "nested a", "nested b"))
+
+
+@pytest.mark.parametrize("has_digests", [True, False])
+def test_leaving_out_a_plugin_just_after_its_migration_is_checked_or_reported(operator, monkeypatch, has_digests):
+    entries = work_with_effects(operator)
+    monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)
+    monkeypatch.setattr(Compaction, "take_last", AsyncMock())  # as after a kill
+    with operator.start(Things, ThingsAgain) as cluster:
+        wait_until(lambda: cluster.status().plugins[NAME] == 2, "the upgrade")
+        cluster.submit(Work(0, ""))
+    if not has_digests:
+        operator.lose_digests()
+    assert ["cannot be checked" in text for text in operator.recover(*WITHOUT)["warnings"]] == [True] * (
+        not has_digests
+    )
+    with operator.start() as cluster:
+        assert list(cluster.kv.items("")) == entries
 
 
 def test_a_plugin_module_whose_cluster_fails_at_import_is_told_to_add_a_main_guard(tmp_path, monkeypatch):

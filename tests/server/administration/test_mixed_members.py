@@ -32,6 +32,7 @@ async def test_status_says_what_holds_up_a_rolling_plugin_upgrade(
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.usefixtures("before_effects")
 async def test_doctor_points_to_different_python_versions_only_when_a_plugin_has_diverged(world: World) -> None:
     start_biased(world, (1, 2, 3))
     leader = await world.wait_for_leader()

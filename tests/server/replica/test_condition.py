@@ -16,20 +16,18 @@ from tests.server.replica.cluster import Cluster
 
 # The columns are the fields of ``Condition``. An x marks those in which the replica differs from a healthy one.
 TABLE = """
-                    commands trusted stale lead snapshot doubt differed checked whole save digests backup versions
-DISK_FULL           x        .       .     .    .        .     .        .       .     .    .       .      .
-SPLIT               x        x       x     .    .        x     .        x       x     x    x       x      x
-PLUGIN_MISSING      x        .       x     x    .        .     .        .       x     .    .       x      x
-RESYNCING           .        .       .     x    .        x     .        x       x     x    x       x      x
-LOADING             .        .       x     x    .        x     .        x       x     x    x       x      x
-RESULTS_DIFFER      x        x       x     .    x        .     x        .       .     x    x       .      .
-OWN_ROWS_DIFFER     .        .       .     .    .        .     x        .       .     x    x       .      x
-REPLAYING           .        .       .     .    x        x     .        x       x     x    x       x      x
-TAIL_UNAPPLIED      .        .       .     .    .        .     .        .       .     .    .       .      x
-CHECK_UNFINISHED    .        .       .     .    .        .     .        x       .     .    .       .      .
-STAGED_ROWS_MISSING .        .       .     .    x        x     .        x       x     x    x       x      x
-WITHIN_ENTRY        .        .       .     .    .        .     .        .       x     .    x       x      .
-DISSOLVED           .        .       .     .    .        .     .        .       .     .    .       x      .
+                    commands trusted stale lead snapshot doubt differed whole save digests backup versions
+DISK_FULL           x        .       .     .    .        .     .        .     .    .       .      .
+SPLIT               x        x       x     .    .        x     .        x     x    x       x      x
+PLUGIN_MISSING      x        .       x     x    .        .     .        x     .    .       x      x
+RESYNCING           .        .       .     x    .        x     .        x     x    x       x      x
+LOADING             .        .       x     x    .        x     .        x     x    x       x      x
+RESULTS_DIFFER      x        x       x     .    x        .     x        .     x    x       .      .
+REPLAYING           .        .       .     .    x        x     .        x     x    x       x      x
+TAIL_UNAPPLIED      .        .       .     .    .        .     .        .     .    .       .      x
+STAGED_ROWS_MISSING .        .       .     .    x        x     .        x     x    x       x      x
+WITHIN_ENTRY        .        .       .     .    .        .     .        x     .    x       x      .
+DISSOLVED           .        .       .     .    .        .     .        .     .    .       x      .
 """
 FIELDS = [field.name for field in fields(Condition)]
 RESTRICTED = {

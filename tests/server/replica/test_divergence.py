@@ -275,6 +275,7 @@ def values_of(node: SimulatedNode) -> dict[str, int]:
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.simulation(seed=3)
+@pytest.mark.usefixtures("before_effects")
 async def test_a_diverged_plugin_is_resynced_first_and_suspended_if_it_diverges_again(
     world: World, leads: bool
 ) -> None:
@@ -307,6 +308,7 @@ async def test_a_diverged_plugin_is_resynced_first_and_suspended_if_it_diverges_
 
 @pytest.mark.simulation(seed=3)
 @pytest.mark.slow
+@pytest.mark.usefixtures("before_effects")
 async def test_a_plugin_that_diverges_everywhere_is_suspended_while_others_serve(world: World) -> None:
     start_biased(world, (0, 1, 2))
     await world.wait_for_leader()
@@ -388,6 +390,7 @@ async def test_a_suspended_cluster_resumes_once_a_majority_agrees(world: World) 
 
 @pytest.mark.simulation(seed=3)
 @pytest.mark.slow
+@pytest.mark.usefixtures("before_effects")
 async def test_resyncing_followers_elect_a_leader_when_the_leader_dies(world: World) -> None:
     """The followers that await the leader's state form a majority, and may have entries that nobody else has."""
     start_biased(world, (0, 0, 0))
@@ -409,6 +412,7 @@ async def test_resyncing_followers_elect_a_leader_when_the_leader_dies(world: Wo
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.usefixtures("before_effects")
 async def test_a_waiter_gets_its_lock_even_if_a_resync_skips_the_granting_entry(world: World) -> None:
     """The waiting client's replica skips exactly one entry, which is the entry that grants the lock."""
     start_biased(world, (0, 0, 0))

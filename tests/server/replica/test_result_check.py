@@ -14,7 +14,7 @@ from tests.simulator.edits.bookings import NAME, Book, Code, bookings
 from tests.simulator.edits.customers import Customers
 from tests.simulator.helpers import ask_stale
 
-pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=1)]
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=1), pytest.mark.usefixtures("before_effects")]
 
 
 async def start_with_edited_follower(world, usual, edited):
@@ -64,7 +64,7 @@ async def test_a_running_follower_with_shifted_revisions_knows_the_lock_of_a_new
 
 async def test_a_replay_with_a_difference_answers_no_stale_read(world):
     client = await Customers(world).connect(await restart_alone_with_a_difference(world))
-    with pytest.raises(Exception, match="was edited without a new version"):
+    with pytest.raises(Exception, match="was edited or is not deterministic"):
         await ask_stale(client, Get("a/0"))
 
 

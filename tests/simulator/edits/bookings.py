@@ -92,7 +92,6 @@ def bookings(code: Code, seed: int = 0) -> type[FSM]:
 class Edit:
     before: Code
     after: Code
-    is_confined: bool = False  # whether it changes only the plugin's own rows and timers, so that nodes must serve
     in_transactions: bool = False  # whether the clients book in a transaction with a put
     # If set, the clients delete all but this many of the keys that bookings have put, well before the members stop.
     unconsumed: int | None = None
@@ -106,12 +105,12 @@ _BUSY: Final = Code(max_seats=1, revisions=1, notes=1, puts=1, added=1, timers=2
 _STRICT, _LENIENT = Code(max_seats=1, notes=1, timers=1), Code(notes=1, timers=1)
 _RANDOM_TIMERS, _RANDOM_PUTS = Code(timers=2, is_random=True), Code(timers=1, puts=1, is_random=True)
 EDITS: Final = {
-    "nothing": Edit(_BUSY, _BUSY, is_confined=True, in_transactions=True),
-    **_both_ways("more_timers", "fewer_timers", Code(timers=1), Code(timers=3), is_confined=True),
-    **_both_ways("later_timers", "earlier_timers", Code(timers=1), Code(timers=1, lapse_s=3_600), is_confined=True),
-    **_both_ways("more_own_commands", "fewer_own_commands", Code(), Code(notes=2), is_confined=True),
-    **_both_ways("more_revisions", "fewer_revisions", Code(), Code(revisions=3), is_confined=True),
-    **_both_ways("now_succeeds", "now_fails", _STRICT, _LENIENT, is_confined=True),
+    "nothing": Edit(_BUSY, _BUSY, in_transactions=True),
+    **_both_ways("more_timers", "fewer_timers", Code(timers=1), Code(timers=3)),
+    **_both_ways("later_timers", "earlier_timers", Code(timers=1), Code(timers=1, lapse_s=3_600)),
+    **_both_ways("more_own_commands", "fewer_own_commands", Code(), Code(notes=2)),
+    **_both_ways("more_revisions", "fewer_revisions", Code(), Code(revisions=3)),
+    **_both_ways("now_succeeds", "now_fails", _STRICT, _LENIENT),
     **_both_ways("transaction_succeeds", "transaction_fails", _STRICT, _LENIENT, in_transactions=True),
     **_both_ways("more_puts", "fewer_puts", Code(puts=1), Code(puts=2)),
     **_both_ways("put_at_later_revision", "put_at_earlier_revision", Code(puts=1), Code(puts=1, revisions=1)),
@@ -120,11 +119,11 @@ EDITS: Final = {
         Code(timers=1, lapse_s=3_600, puts_on_lapse=True), Code(timers=1, lapse_s=1_800, puts_on_lapse=True)
     ),
     "other_amount": Edit(Code(added=1), Code(added=2)),
-    "random_timers": Edit(_RANDOM_TIMERS, _RANDOM_TIMERS, is_confined=True),
+    "random_timers": Edit(_RANDOM_TIMERS, _RANDOM_TIMERS),
     "random_puts": Edit(_RANDOM_PUTS, _RANDOM_PUTS),
     "reworded_and_consumed": Edit(Code(puts=1), Code(puts=1, wording="new"), unconsumed=0),
     "reworded_and_one_left": Edit(Code(puts=1), Code(puts=1, wording="new"), unconsumed=1),
     "random_and_consumed": Edit(Code(puts=1, is_random=True), Code(puts=1, is_random=True), unconsumed=0),
 }
-# Only a sole member accepts edited declarations.
-SOLE_EDITS: Final = EDITS | {"new_table": Edit(Code(puts=1, timers=1), Code(puts=2, timers=1, has_notes=True))}
+# Edited declarations need level 8.
+ALL_EDITS: Final = EDITS | {"new_table": Edit(Code(puts=1, timers=1), Code(puts=2, timers=1, has_notes=True))}

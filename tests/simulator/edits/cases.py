@@ -3,40 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
-from typing import Final, Literal
+from typing import Final
 
 import trio
 
 from tauraft.node.replay.replay_check import SAVE_EVERY_S
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.counters.messages import Add
-from tests.node.crashes import without_quiet_snapshots
-from tests.simulator.edits.bookings import SOLE_EDITS, Code, Edit
+from tests.simulator.edits.bookings import ALL_EDITS, Code, Edit
 from tests.simulator.edits.customers import Customers
 from tests.simulator.edits.members import Member, assembling_members
 
 ENDINGS: Final = {"close": Member.close, "kill": Member.kill, "power_cut": Member.cut_power}
 SCOPES: Final = {"sole": (1, 1), "one_of_three": (1, 3), "all_three": (3, 3)}  # the edited members, and all members
-When = Literal["busy", "idle"] | int
 LastAction = Callable[[Customers, SimulatedClient], Awaitable[None]]
 
 
-def play(
-    edit: str, ending: str, scope: str, seed: int, last_action: LastAction | None = None, when: When = "busy"
-) -> bool:
+def play(edit: str, ending: str, scope: str, seed: int, last_action: LastAction | None = None) -> bool:
     """Return whether the edited members served. Raises ``SeedFailed`` if they served wrong data, or had to serve.
 
-    ``last_action`` replaces what the clients do just before the members stop. ``when`` is the moment of the stop: before
-    any early snapshot, after the plugin has been idle, or at that step of the early snapshot (SAFETY 100).
+    ``last_action`` replaces what the clients do just before the members stop.
     """
     served = []
 
     async def story(world: World) -> None:
         world.random.seed(f"{edit} {ending} {scope} {seed}")
-        served.append(await _story(world, SOLE_EDITS[edit], ending, scope, last_action, when))
+        served.append(await _story(world, ALL_EDITS[edit], ending, scope, last_action))
 
-    with assembling_members(), without_quiet_snapshots() if when == "busy" else nullcontext():
+    with assembling_members():
         run_world(seed, story, replicas=0)
     return served[0]
 
@@ -53,7 +48,7 @@ async def start_members(world: World, count: int, code: Code) -> list[Member]:
     return members
 
 
-async def _story(world: World, edit: Edit, ending: str, scope: str, last_action: LastAction | None, when: When) -> bool:
+async def _story(world: World, edit: Edit, ending: str, scope: str, last_action: LastAction | None) -> bool:
     random, (edited_count, count) = world.random, SCOPES[scope]
     world.snapshot_commands = 100_000  # a late snapshot would leave nothing to replay
     members = await start_members(world, count, edit.before)
@@ -77,11 +72,6 @@ async def _story(world: World, edit: Edit, ending: str, scope: str, last_action:
         if ending == "power_cut" and not others:
             # Until the next entry, or for 20 ms, only an unsynced file has the receipt (docs/internals/replays.md).
             await (client.submit(Add("later")) if random.random() < 0.5 else trio.sleep(0.03))
-    if when == "idle":
-        await trio.sleep(3)
-        await customers.work_without_plugin(client)
-    elif when != "busy":
-        await edited[0].until_snapshot_step(when)
     await _stop(edited, ending)
     if others and random.random() < 0.5:
         await customers.work(others, sessions=1)
@@ -90,13 +80,11 @@ async def _story(world: World, edit: Edit, ending: str, scope: str, last_action:
 
     has_served = await _check(customers, members)
     assert not (others and customers.failed_reads), f"reads failed beside healthy members: {customers.failed_reads}"
-    if when == "idle":
-        assert has_served and not edited[0].replica.machine.warnings, "a stop of an idle plugin was worse than a close"
     if not has_served:
-        assert not edit.is_confined, "an edit that stays inside the plugin was not served"
+        assert levels.NEWEST < levels.LOGS_EFFECTS, "an edit was not served, although the log has effects"
+        assert edit.before != edit.after or edit.before.is_random, "unchanged code was not served"
         assert edit.unconsumed != 0 or ending == "power_cut", "a difference that had passed was not served"
         assert not others, "the edited member did not get the state of the healthy ones"
-        assert (ending, scope) != ("close", "sole"), "an edit after a clean close was not served"
         if edit.before.is_random:
             return False
         await _stop(edited, "close")

@@ -59,10 +59,6 @@ class Customers:
                 await trio.sleep(self._random.choice((0, 0, 0.05, 0.3)))
         return client
 
-    async def work_without_plugin(self, client: SimulatedClient) -> None:
-        for action in self.put, self.visit, self.hold, self.pass_lock:
-            await action(client)
-
     async def book(self, client: SimulatedClient, seats: int | None = None) -> None:
         """Run the plugin's command, and read what it has written to other plugins."""
         name = f"booking-{next(self._numbers)}"

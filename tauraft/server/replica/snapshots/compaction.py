@@ -202,14 +202,10 @@ class Compaction:
         if newest.commands_since(self._machine) >= min(most, FEW_COMMANDS + newest.snapshot_cost):
             self._wanted.set()
 
-    @property
-    def short_replay(self) -> int:
-        """The number of commands below which replaying the log is faster than taking a snapshot at shutdown."""
-        return max(self.snapshot_commands // LAST_PART, self._newest_applied().snapshot_cost)
-
     async def take_last(self) -> None:
         """Take a snapshot before shutdown to speed up the next start, unless replaying the log would be faster."""
-        is_long = self._newest_applied().commands_since(self._machine) >= self.short_replay
+        newest = self._newest_applied()
+        is_long = newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.snapshot_cost)
         if is_long or self._log.snapshot.index < self.owed_index:
             with trio.move_on_after(LAST_S):
                 await self.take_soon()

@@ -164,9 +164,6 @@ class SnapshotMover:
                 self._ready = await self._read_in_steps(reader, machine, progress, lambda: True)
         return self._ready
 
-    def drop_read_ahead(self) -> None:
-        self._ready = None
-
     def restore_newest(self, machine: Machine, at_least: int) -> SnapshotMeta | None:
         """Restore the newest snapshot into a new state machine, ignoring snapshots with an index below ``at_least``.
 

@@ -1,6 +1,6 @@
 """Describes the pending timers of third-party plugins, so that a node notices if a replay has changed them (SAFETY 99).
 
-Nothing here changes the state. Call the methods only while no command is running.
+A node needs this only below level 8. Nothing here changes the state. Call the methods only while no command is running.
 """
 
 from __future__ import annotations
@@ -8,9 +8,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tauraft.fsm.tables import row_hash
-from tauraft.server.state_machine.runner import Raised, Runner
+from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.tables import TimerPlace
-from tauraft.util.names import SYSTEM
 
 HASH_MODULUS: Final = 1 << 63
 SPARE_CHANGES: Final = 1_000
@@ -51,35 +50,6 @@ class PluginTimers:
             self._runner.tables.count_progress(1)
         self._digests[name], self._stale[name] = TimerDigest(deadlines % HASH_MODULUS, contents % HASH_MODULUS), {}
         return self._digests[name]
-
-    def rehearse(self, name: str, after_order: int) -> set[str]:
-        """Run a plugin's timers until one writes to other plugins, and return those plugins. Each is rolled back.
-
-        Only timers that were scheduled since ``Timers.order`` was ``after_order`` are run.
-        """
-        for _, place in list(self._system.timer_places.under(name)):
-            if place.order > after_order and (others := self._written_by(place) - {SYSTEM, name}):
-                return others
-        return set()
-
-    def _written_by(self, place: TimerPlace) -> set[str]:
-        runner, context = self._runner, self._runner.context
-        message = runner.decode_stored(self._payload(place))
-        if message is None:
-            return set()
-        mark, now_ns, wall_ns = runner.begin(), runner.now_ns, runner.wall_ns
-        delay_ns = max(0, place.deadline_ns - (wall_ns if place.is_wall else now_ns))
-        context.now_ns = runner.now_ns = now_ns + delay_ns
-        runner.wall_ns = wall_ns + delay_ns
-        try:
-            if isinstance(result := runner.attempt(runner.run_command, message, None, 0), Raised):
-                result.release()
-            return {table.owner for table in runner.tables.journal[::3]}
-        finally:
-            runner.undo(mark)
-            runner.trace.end_command(False)
-            runner.trace.clear()
-            context.now_ns, runner.now_ns, runner.wall_ns = now_ns, now_ns, wall_ns
 
     def _note_change(self, name: str, key: str) -> None:
         stale = self._stale.get(name)

@@ -1,8 +1,8 @@
 """Replays a log for ``tauraft recover``, which may have to do without some of the code that wrote it.
 
-Clients name revisions in later commands, as session ids, tokens and conditions. This replay therefore tries to give out
-the original revisions. It cannot always succeed, so ``node.replay.stopped_log`` checks the result. No replica runs this
-code.
+From level 8 on, only a migration needs that code. Older entries need it, and clients name their revisions in later
+commands, as session ids, tokens and conditions. This replay therefore tries to give out the original revisions. It cannot
+always succeed, so ``node.replay.stopped_log`` checks the result. No replica runs this code.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from tauraft.core import Entry, EntryKind
 from tauraft.errors import InvalidCommand
@@ -19,6 +19,7 @@ from tauraft.fsm import FSM, Message, Query
 from tauraft.fsm.codecs.codec import names_of
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Rest, Resume, Retire, Transaction
+from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
 from tauraft.server.state_machine.batch import decode_batch
 from tauraft.server.state_machine.image import PreparedState
@@ -31,8 +32,10 @@ from tauraft.server.state_machine.scheduler import Scheduler
 from tauraft.server.state_machine.sessions.store import Outcome, SessionEvent
 from tauraft.server.state_machine.tables import MissedCall, TimerRow
 from tauraft.server.state_machine.unknown import Unknown
+from tauraft.util.names import SYSTEM
 
 F = TypeVar("F", bound=FSM)
+_ACTIVATES: Final = Activate.tag.encode()
 
 
 class _Runner(Runner):
@@ -142,7 +145,8 @@ class RecoveryMachine(Machine):
     def __init__(
         self, registry: Registry, without: Collection[str] = (), skipped: Collection[tuple[int, str]] = ()
     ) -> None:
-        super().__init__(LenientRegistry(registry, without, runs_edited=False) if without else registry)
+        self._installed, self._lenient = registry, LenientRegistry(registry, without, runs_edited=False)
+        super().__init__(self._lenient)
         self.without, self.skipped = frozenset(without), frozenset(skipped)
         self._runner.without, self._runner.skipped = self.without, self.skipped
         self._runner.origins, self._runner.wanted_items = {}, self.receipts.wanted_items
@@ -178,14 +182,27 @@ class RecoveryMachine(Machine):
         runner, receipt = self._runner, self.receipts.expected.get(entry.index)
         is_checked = self._has_differed or receipt is not None
         runner.may_finish = self._finished_originally if is_checked else None
+        if self._installed.keeps_unknown and _ACTIVATES in entry.data:
+            self._await_new_plugins(entry)
         results = super().apply(entry, decoded)
         self._has_differed |= self.receipts.difference is not None
         if receipt is not None and self.receipts.difference is not None:
             for name in receipt[2]:  # a postponed timer or notification would repeat its effects on other data
                 runner.need(name)
         if runner.missing is not None:
-            self.registry.must_run(*runner.missing)
+            self._installed.must_run(*runner.missing)
         return results
+
+    def _await_new_plugins(self, entry: Entry) -> None:
+        """Let the entry activate new plugins that are not installed, if the log has their effects."""
+        level = self.level
+        for session, _, _, _, payload, *_ in self.batch_of(entry).items:
+            if not session and isinstance(command := self.registry.decode(payload), Activate):
+                name, version = command.fsm_name, command.version
+                if name == SYSTEM:
+                    level = max(level, version)
+                elif level >= levels.LOGS_EFFECTS and name not in self._fsms and not self._installed.has(name, version):
+                    self._lenient.awaited.add((name, version))
 
     def _run_of_system(self, message: Message[Any]) -> None:
         if (
@@ -194,7 +211,7 @@ class RecoveryMachine(Machine):
             and old.version < message.version
         ):
             self._runner.need(message.fsm_name)
-        if not isinstance(message, Open):
+        if not isinstance(message, Open) or self.level >= levels.LOGS_EFFECTS:
             super()._run_of_system(message)
             return
         session_id, before = self.receipts.wanted_revision or self.session_ids.get(message.nonce), self.revision
@@ -215,8 +232,11 @@ def certain_session_ids(entries: Iterable[Entry], machine: Machine) -> dict[byte
     nonces: dict[bytes, None] = {}
     opened_before: dict[int, int] = {}  # by id: how many sessions had been opened when the log first named it
     for entry in entries:
-        items = decode_batch(entry.data).items if entry.kind is EntryKind.BATCH else ()
-        for session, _, _, _, payload, *_ in items:
+        if entry.kind is not EntryKind.BATCH:
+            continue
+        if (batch := decode_batch(entry.data)).effects:
+            break  # it may open sessions without an ``Open``
+        for session, _, _, _, payload, *_ in batch.items:
             named = [session]
             with suppress(InvalidCommand):  # applying the entry reports this
                 match None if session else machine.registry.decode(payload):

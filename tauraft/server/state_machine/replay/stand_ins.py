@@ -16,6 +16,7 @@ from tauraft.fsm.codecs.codec import names_of
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.tables import StoredSchema
 from tauraft.server.state_machine.unknown import Unknown
+from tauraft.util.names import is_bundled
 
 
 class StandIn(Unknown, name="tauraft.unknown"):
@@ -35,12 +36,13 @@ class LenientRegistry(Registry):
     def __init__(self, registry: Registry, names: Collection[str], *, runs_edited: bool) -> None:
         vars(self).update(vars(registry))
         self.names, self.runs_edited = names, runs_edited
+        self.awaited: set[tuple[str, int]] = set()  # versions that are not installed, and whose rows are kept as bytes
         self.decoded = 0  # how many messages of these plugins were asked for
         self.unreadable = 0  # how many of those were replaced by an empty command
         self._empty = {name: _empty_command(name) for name in names}
 
     def can_run(self, name: str, version: int, digest: bytes) -> bool:
-        return name in self.names or super().can_run(name, version, digest)
+        return name in self.names or (name, version) in self.awaited or super().can_run(name, version, digest)
 
     def must_match(self, name: str, stored: StoredSchema) -> None:
         if name not in self.names:
@@ -49,10 +51,10 @@ class LenientRegistry(Registry):
     def make(self, name: str, version: int) -> FSM:
         if name in self.names and not (self.runs_edited and self.has(name, version)):
             return StandIn(name, version)
-        return super().make(name, version)
+        return Unknown(name, version) if (name, version) in self.awaited else super().make(name, version)
 
     def make_lazily(self, name: str, version: int) -> FSM:
-        return self.make(name, version)
+        return super().make_lazily(name, version) if is_bundled(name) else self.make(name, version)
 
     def decode(self, payload: bytes) -> Message[Any]:
         try:

@@ -54,7 +54,7 @@ def edited(monkeypatch):
     ],
 )
 def test_loading_a_snapshot_names_the_edit(edited, old, new, named):
-    harness = Harness(edited())
+    harness = Harness(edited(), level=7)
     harness.system(harness.registry.addition_to("acme.jobs", 1, None))
     harness.registry = Registry([edited(old, new)])
     with pytest.raises(tauraft.PluginMissing, match=named):

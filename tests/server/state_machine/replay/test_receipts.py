@@ -8,13 +8,14 @@ import pytest
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Command, Context, Table, applies, session_ended
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.server.state_machine import REVISIONS
+from tauraft.server.state_machine import REVISIONS, levels
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.transaction import Transaction
 from tests.primitives.harness import Harness
 from tests.server.state_machine.replay.stock import STOCK, StampLater, Stock, Take
 
 SHOP = "test.shop"
+LEVEL = levels.LOGS_EFFECTS - 1  # the last one with receipts
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ def shop(*mixins, tokens=0, takes=0, refuses=False):
 
 def run_and_replay(command, before, after):
     """Return the machine that ran ``command`` with one plugin, and the one that replayed it with the other."""
-    first, second = Harness(KeyValue, Stock, before), Harness(KeyValue, Stock, after)
+    first, second = Harness(KeyValue, Stock, before, level=LEVEL), Harness(KeyValue, Stock, after, level=LEVEL)
     first.open().run(command)
     first.advance(1)
     second.machine.receipts.expect(first.machine.receipts.unlogged.values(), second.machine.applied_index)
@@ -79,7 +80,7 @@ def test_revisions_are_never_taken_back_from_tokens_that_the_end_of_a_session_is
         def order_again(self, session: int, context: Context) -> None:
             self.order(Order(), context)
 
-    first, replay = (Harness(shop(OrdersAtTheEnd, tokens=tokens)) for tokens in (1, 3))
+    first, replay = (Harness(shop(OrdersAtTheEnd, tokens=tokens), level=LEVEL) for tokens in (1, 3))
     first.open().end()
     replay.machine.receipts.expect(first.machine.receipts.unlogged.values(), replay.machine.applied_index)
     replay.open().end()

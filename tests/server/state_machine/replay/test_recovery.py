@@ -10,7 +10,7 @@ from tauraft.errors import PluginMissing
 from tauraft.fsm import FSM, Command, Table, applies
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Activate, Barrier, Close, KeepAlive, Open, Resume
-from tauraft.server.state_machine import Item, Machine, Registry, encode_batch
+from tauraft.server.state_machine import Item, Machine, Registry, encode_batch, levels
 from tauraft.server.state_machine.replay.recovery import RecoveryMachine, certain_session_ids
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import Ack, AckMany, Bury, Enqueue, Length, Pop, TakeItems
@@ -18,6 +18,8 @@ from tests.fsm.plugins_of import NAME as CALLER, message
 from tests.primitives.harness import Harness
 from tests.server.state_machine.replay.stock import STOCK, Stamp, Stock
 from tests.server.state_machine.upgrades.desks import NAME, First, Second, Take, Write, activate, finish, started
+
+LEVEL = levels.LOGS_EFFECTS - 1  # the last one with receipts
 
 
 def entry_of(step):
@@ -112,7 +114,7 @@ class NextStock(Stock, version=2):
 
 
 def recovering_with(installed):
-    replica, registry = Harness(Stock, Caller), Registry([installed, Caller])
+    replica, registry = Harness(Stock, Caller, level=LEVEL), Registry([installed, Caller])
     registry.keeps_unknown = True
     continue_in(RecoveryMachine(registry), replica)
     return replica
@@ -162,7 +164,7 @@ def left_after_recovery(edited, ending, *, loses_last_receipt=False):
         session.run(ending(session.run(TakeItems("mails")).value[0].token) if ending else Pop("mails"))
         return replica.query(Length("mails"))
 
-    first, replay = Harness(Queues, mailer()), Harness(Queues, mailer())
+    first, replay = Harness(Queues, mailer(), level=LEVEL), Harness(Queues, mailer(), level=LEVEL)
     assert play(first) == 1
     continue_in(RecoveryMachine(Registry([Queues, edited or mailer()]), [] if edited else [CALLER]), replay)
     receipts = list(first.machine.receipts.unlogged.values())
@@ -219,7 +221,7 @@ def outbox(commands):
 
 def mails_after_recovery(commands, play):
     """Return the bodies that are left after ``play`` has been replayed with a handler that runs ``commands``."""
-    first, replay = (Harness(Queues, outbox([OTHER, A, B])) for _ in range(2))
+    first, replay = (Harness(Queues, outbox([OTHER, A, B]), level=LEVEL) for _ in range(2))
     play(first, first.open())
     continue_in(RecoveryMachine(Registry([Queues, outbox(commands)])), replay)
     replay.machine.receipts.expect(first.machine.receipts.unlogged.values(), replay.machine.applied_index)
@@ -252,7 +254,7 @@ def test_a_recovery_keeps_pops_although_revisions_have_shifted():
 
 @pytest.mark.parametrize("commands", [[], [A]], ids=["confined", "enqueues"])
 def test_a_recovery_needs_the_code_of_a_timer_only_if_it_wrote_other_data(commands):
-    first, replay = (Harness(Queues, outbox(commands)) for _ in range(2))
+    first, replay = (Harness(Queues, outbox(commands), level=LEVEL) for _ in range(2))
     for replica in first, replay:
         replica.open().run(MailLater())
     first.advance(2)

@@ -16,7 +16,7 @@ from tauraft.core.messages import SnapshotMeta
 from tauraft.errors import CommandFailed, PluginMissing
 from tauraft.fsm import FSM, Command, FrozenMap, Table, applies
 from tauraft.protocol.system import Activate
-from tauraft.server.state_machine import levels, redeclare
+from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
 from tauraft.server.state_machine.batch import Item
 from tauraft.server.state_machine.registry import Registry
@@ -307,7 +307,3 @@ def outcomes_of_a_change(seed):
 def test_a_random_schema_change_is_refused_or_every_row_keeps_its_meaning(seeds):
     outcomes = Counter(outcome for seed in range(seeds) for outcome in outcomes_of_a_change(seed))
     assert len(outcomes) == 4 and min(outcomes.values()) > seeds // 5, outcomes
-
-
-def test_a_plugin_that_was_not_edited_is_not_declared_again():
-    assert redeclare(running(plugin_of(int), 1).machine) == []
