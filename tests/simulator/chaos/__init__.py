@@ -13,6 +13,8 @@ If ``--only`` names its steps, it takes them in that order, one in each round. O
 ``dense/`` is a third kind, which checks the promises of one primitive through the public API. Play it with
 ``--dense NAME``.
 
+``editing/`` is a fourth kind, which deploys random edits of a plugin. Play it with ``--edits``.
+
 ``forced/`` has the named plans whose scripts reach each mechanism with any seed. Play one with ``--plan NAME``.
 
 Without a named plan, the seed's number selects these kinds of run, which can coincide:
@@ -21,6 +23,7 @@ Without a named plan, the seed's number selects these kinds of run, which can co
 - In every sixth seed (4, 10, 16 and so on), the orchestrator rolls out, scales, kills and replaces replicas during the
   faults. Pass ``4 --stride 6`` to play only those seeds. Every 96th seed from 10 on scales to ten replicas and to one.
 - In every twelfth seed from 1 on, nodes with standbys are frozen during the faults, and once more in a healthy cluster.
+- In every seventh seed from 5 on, effects are cut into small pieces, unless the seed draws very large commands.
 - In every tenth seed from 3 on, the cluster is restored from an automatic backup.
 - In every twentieth seed from 17 on, a survivor is recovered, unless the seed draws a restore or a single replica.
 - In every tenth seed from 29 on, an operator revokes API tokens, and ends the sessions of lock holders and others.

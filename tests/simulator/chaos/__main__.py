@@ -1,4 +1,4 @@
-"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME | --dense NAME] [--count N] [--jobs 2]``.
+"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME | --dense NAME | --edits] [--count N]``.
 
 It prints one line for each seed, and then a table of how often the seeds reached each mechanism. Without ``--go-on``,
 it stops at the first failing seed and prints its traceback.
@@ -13,6 +13,7 @@ import click
 
 from tests.simulator.chaos.batches import play_all
 from tests.simulator.chaos.dense.runs import SUBJECTS
+from tests.simulator.chaos.editing.releases import EDITS
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.plans import HAZARDS
@@ -36,6 +37,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
 )
 @click.option("--plan", type=click.Choice(list(FORCED_PLANS)), help="Play this forced plan instead of random faults.")
 @click.option("--dense", type=click.Choice(list(SUBJECTS)), help="Play a dense run of this part of the public API.")
+@click.option("--edits", is_flag=True, help="Deploy random edits of a plugin. --only then names the kinds of edit.")
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
 @click.option("--log", is_flag=True, help="Show what the nodes log.")
@@ -48,6 +50,7 @@ def main(
     hazard: tuple[str, ...],
     plan: str | None,
     dense: str | None,
+    edits: bool,
     go_on: bool,
     jobs: int,
     log: bool,
@@ -56,8 +59,14 @@ def main(
         raise click.UsageError("--plan has its own faults, so it cannot be combined with --only, --hazard or --rounds")
     if dense and (only or hazard or plan):
         raise click.UsageError("--dense cannot be combined with --only, --hazard or --plan")
+    if edits and (hazard or plan or dense):
+        raise click.UsageError("--edits cannot be combined with --hazard, --plan or --dense")
+    if edits and not set(only) <= set(EDITS):
+        raise click.UsageError(f"with --edits, --only must be one of {', '.join(EDITS)}")
     hazards = [name for name in hazard if name != "none"] if hazard else None
     options: dict[str, Any] = {"subject": dense} if dense else {"only": only, "hazards": hazards, "plan_name": plan}
+    if edits:
+        options = {"edits": only or EDITS}
     passed: list[Outcome] = []
     cpu_s = 0.0
     seeds = range(seed, seed + count * stride, stride)
@@ -73,7 +82,7 @@ def main(
             f"seed {played.seed}: {played.cpu_s:.1f} s, {outcome.acknowledged} acknowledged, {outcome.holds} holds; "
             f"{', '.join(outcome.faults)}; trace {outcome.trace}"
         )
-    names = sorted({name for outcome in passed for name in outcome.reached}) if dense else NAMES
+    names = sorted({name for outcome in passed for name in outcome.reached}) if dense or edits else NAMES
     click.echo(f"\n{table(names, [outcome.reached for outcome in passed])}\n")
     click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
     sys.exit(len(passed) < count)

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.dense.runs import play_dense
+from tests.simulator.chaos.editing.runs import play_edits
 from tests.simulator.chaos.runs import Outcome, play
 
 # A run allocates millions of objects, so the default threshold would cause many full collections.
@@ -31,8 +32,8 @@ class Played(NamedTuple):
 
 
 def play_all(seeds: Iterable[int], jobs: int, *, logs: bool = False, **options: Any) -> Iterator[Played]:
-    """Yield the result of each seed in order. ``options`` are passed to ``play``, or to ``play_dense`` if they have a
-    ``subject``.
+    """Yield the result of each seed in order. ``options`` are passed to ``play``, to ``play_dense`` if they have a
+    ``subject``, or to ``play_edits`` if they have ``edits``.
 
     With one job, the seeds run in this process, whose logging and garbage collection stay changed.
     """
@@ -67,7 +68,7 @@ def _prepare(logs: bool) -> None:
 def _play(options: dict[str, Any], seed: int) -> Played:
     began_s = time.process_time()
     try:
-        outcome = play_dense(seed, **options) if "subject" in options else play(seed, **options)
+        outcome = (play_dense if "subject" in options else play_edits if "edits" in options else play)(seed, **options)
     except SeedFailed as failed:
         return Played(seed, time.process_time() - began_s, None, str(failed), traceback.format_exc())
     return Played(seed, time.process_time() - began_s, outcome)

@@ -25,11 +25,12 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from random import Random
 from typing import TypeAlias
+from unittest.mock import patch
 
 import trio
 
 from tauraft.client.departure import depart
-from tauraft.core import Member, MembershipChange, MembershipChangeRefused, Step, StepKind
+from tauraft.core import EntryKind, Member, MembershipChange, MembershipChangeRefused, ProposalDropped, Step, StepKind
 from tauraft.errors import MemberExists, PluginMissing, TauraftError
 from tauraft.node import failures
 from tauraft.protocol import Hello
@@ -124,6 +125,8 @@ class Nemesis:
                 self._kill_client, self._pause_program, self._squeeze_quota, self._slow_leader,
             ),
         ]  # fmt: skip
+        if "depose_between_pieces" in favourites:
+            lanes[0] = (*lanes[0], self._depose_between_pieces)
         if world.has_detours:
             lanes[-1] = (*lanes[-1], self._freeze_node)
         lanes = [[*lane, *[one for one in lane if one.__name__.strip("_") in favourites] * len(lane)] for lane in lanes]
@@ -267,6 +270,30 @@ class Nemesis:
         for node in self.world.nodes:
             await node.cut_power_with_gaps()
         await self._down(self.world.nodes, power=True)
+
+    async def _depose_between_pieces(self) -> None:
+        """Let the leader die when its followers have only the first pieces of some effects.
+
+        It sends small pieces in one message, so no fault of the network could separate them.
+        """
+        leader, is_cut = self._leader(), trio.Event()
+        if leader.replica is None:
+            return
+        propose = leader.replica.raft.propose
+
+        def propose_some(data: bytes | Sequence[bytes], kind: EntryKind = EntryKind.BATCH) -> tuple[int, int]:
+            if is_cut.is_set():
+                raise ProposalDropped("overloaded")
+            if isinstance(data, bytes):
+                return propose(data, kind)
+            is_cut.set()
+            return propose(data[: self._random.randrange(1, len(data))], kind)
+
+        with patch.object(leader.replica.raft, "propose", propose_some):
+            with trio.move_on_after(2):
+                await is_cut.wait()
+            await trio.sleep(self._random.uniform(0.05, 0.3))
+            await self._down([leader], power=self._random.random() < 0.5)
 
     async def _restart_again_and_again(self) -> None:
         """Put a node into a crash loop. Its messages are delayed and duplicated, so they arrive after it restarts."""

@@ -59,7 +59,7 @@ class Hazards:
             await trio.sleep(random.uniform(0, 2 * THINK_S))
 
     async def call_a_fickle_plugin(self, client: SimulatedClient, random: Random) -> None:
-        """Call a nondeterministic plugin. The cluster may suspend the plugin, but no member may stop because of it."""
+        """Call a nondeterministic plugin. Below level 8 it may be suspended, but no member may stop because of it."""
         while self._goes_on(client):
             try:
                 await client.submit(LookAtTheClock(), 3)

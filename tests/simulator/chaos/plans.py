@@ -58,6 +58,7 @@ class Plan:
         acks_in_background: Whether queue workers acknowledge without waiting (``queue_workers.py``).
         portion: Unless it is 0, sessions are cleaned up in portions of this size, and ``hoarders.py`` needs several.
         loses_a_founder: Whether one founder stays away until the others serve.
+        has_small_pieces: Whether effects are cut into pieces of a few hundred bytes.
     """
 
     replicas: int
@@ -88,6 +89,7 @@ class Plan:
     acks_in_background: bool = False
     portion: int = 0
     loses_a_founder: bool = False
+    has_small_pieces: bool = False
 
     @property
     def starts_anew(self) -> bool:
@@ -140,6 +142,9 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         plan = replace(plan, freezes_nodes=True, favourites=(*plan.favourites, "freeze_node"))
     if portion_of(seed) and not is_narrow and hazards is None:
         plan = replace(plan, portion=portion_of(seed), segment_bytes=SMALL_SEGMENT_BYTES)
+    if seed % 7 == 5 and "go_to_the_limits" not in chosen and not is_narrow and hazards is None:
+        favourites = (*plan.favourites, "depose_between_pieces")
+        plan = replace(plan, has_small_pieces=True, favourites=favourites, first_release=len(RELEASES) - 2)
     if seed % 6 == 4 and not is_narrow and hazards is None:
         plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
     if not is_narrow and hazards is None and plan.idle_spell is None:

@@ -25,6 +25,7 @@ from tauraft_primitives.locks.messages import Info
 from tests.simulator.chaos.automatic_backups import AutomaticBackups
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.cron_log import CronLog
+from tests.simulator.chaos.checkers.effects import checking_effects
 from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.checkers.receipts import checking_receipts
@@ -110,10 +111,14 @@ def play(
 
     check_simulated_replicas()
     lowered = scaled_down(
-        draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share, portion=plan.portion
+        draw,
+        has_far_member="far_member" in plan.hazards,
+        has_few_request_ids=plan.fills_a_share,
+        has_small_pieces=plan.has_small_pieces,
+        portion=plan.portion,
     )
     try:
-        with lowered, containing_background_work(), checking_receipts():
+        with lowered, containing_background_work(), checking_receipts(), checking_effects(diverging=[FICKLE]):
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed, cron_logs)

@@ -118,7 +118,7 @@ class Unruly(FSM, name=NAME, version=1):
 
 @dataclass(frozen=True, slots=True)
 class LookAtTheClock(Command[None], fsm=FICKLE):
-    """Stores the local time at which it is applied, so that the replicas diverge."""
+    """Stores the local time at which it is applied, so that the replicas diverge below level 8."""
 
 
 class Fickle(FSM, name=FICKLE, version=1):

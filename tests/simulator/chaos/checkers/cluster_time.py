@@ -19,6 +19,7 @@ import trio
 from tauraft.core import Entry, EntryKind
 from tauraft.server.replica.applying import Applying
 from tauraft.server.replica.proposing.proposer import Proposer
+from tauraft.server.state_machine import decode_batch
 from tauraft.simulator.world import CLOCK_RATES
 
 ROUNDING_NS = 1_000
@@ -56,15 +57,18 @@ def checking_cluster_time() -> Iterator[None]:
 
     def create_and_watch(proposer: Any, *arguments: Any) -> None:
         create(proposer, *arguments)
-        keep_batch = proposer._machine.keep_batch
+        propose = proposer._raft.propose
 
-        def note(data: bytes, batch: Any) -> None:
+        def note(data: bytes | Sequence[bytes], kind: EntryKind = EntryKind.BATCH) -> Any:
+            first, term = propose(data, kind)
             # During a slow sync, a node is ahead of the rest of the simulation.
             real_s = max(trio.current_time(), proposer._clock.busy_until_s)
-            proposed[proposer._raft.last_index, proposer._raft.term, data] = batch.now_ns, real_s
-            keep_batch(data, batch)
+            for index, one in enumerate([data] if isinstance(data, bytes) else data, first):
+                if kind is EntryKind.BATCH:
+                    proposed[index, term, one] = decode_batch(one).now_ns, real_s
+            return first, term
 
-        proposer._machine.keep_batch = note
+        proposer._raft.propose = note
 
     def check_and_apply(applying: Any, entries: Sequence[Entry]) -> None:
         timeline = timelines[applying._listener.namespace, applying._listener.cluster_id]

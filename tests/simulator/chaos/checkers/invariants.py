@@ -96,14 +96,14 @@ def _after(owner: Any, name: str, check: Callable[..., None]) -> None:
         try:
             check(result, *arguments, **options)
         except Exception as error:
-            _fail_the_story(error)
+            fail_the_story(error)
             raise
         return result
 
     setattr(owner, name, checked)
 
 
-def _fail_the_story(error: Exception) -> None:
+def fail_the_story(error: Exception) -> None:
     """Raise ``error`` in the outermost nursery too, because a story may take a node's stop for the result of a fault."""
 
     async def fail() -> None:

@@ -11,6 +11,7 @@ from tests.simulator.chaos.forced import (
     cron,
     deployments,
     edits,
+    effects,
     expiry,
     gaps,
     gateways,
@@ -25,6 +26,7 @@ from tests.simulator.chaos.forced import (
     upgrades,
 )
 from tests.simulator.chaos.forced.script import ForcedPlan
+from tests.simulator.chaos.migrations.ledger import Ledger1
 from tests.simulator.chaos.plans import Plan
 from tests.simulator.chaos.tally import RELEASES
 
@@ -45,6 +47,7 @@ _PLAIN: Final = Plan(
     hazards=(),
     favourites=(),
 )
+_LEVEL_7: Final = replace(_PLAIN, first_release=1)  # every member runs the handlers of third-party plugins
 _PODS: Final = replace(_PLAIN, is_orchestrated=True)
 _LEDGER: Final = replace(_PLAIN, ledger_release=1)  # the steps install the later releases
 
@@ -52,7 +55,7 @@ _PLANS: Final = (
     ForcedPlan("returning-leader", replace(_PLAIN, heartbeat_s=0.1), (members.bring_old_leader_back,)),
     ForcedPlan(
         "rewritten-row",
-        _PLAIN,
+        _LEVEL_7,
         (state.keep_rewriting_a_row,),
         also_forces=("shadow reloaded from a snapshot", "shadow's checkpoint compared"),
         plugins=(state.Constant,),
@@ -65,20 +68,35 @@ _PLANS: Final = (
         replace(_PLAIN, snapshot_commands=40),
         (shortages.offer_a_snapshot, shortages.fetch_a_snapshot),
     ),
-    ForcedPlan("quota-and-divergence", _PLAIN, (state.fill_the_quota, state.diverge)),
+    ForcedPlan("quota", _PLAIN, (state.fill_the_quota,)),
+    ForcedPlan(
+        "prepared-entries",
+        _PLAIN,
+        (
+            effects.overlap_prepared_entries,
+            effects.depose_a_leader_between_pieces,
+            effects.grow_a_large_row,
+            effects.reach_a_plugin_without_its_commands,
+            effects.call_a_plugin_that_is_not_deterministic,
+        ),
+        plugins=(Ledger1,),
+    ),
+    ForcedPlan("divergence", _LEVEL_7, (state.diverge,)),
     ForcedPlan(
         "edited-plugin",
-        replace(_PLAIN, snapshot_commands=100_000),  # a restart must replay the plugin's commands
+        replace(_LEVEL_7, snapshot_commands=100_000),  # a restart must replay the plugin's commands
         (edits.replay_with_fewer_revisions, edits.replay_with_another_put, edits.follow_with_fewer_revisions),
         plugins=(edits.ORIGINAL,),
     ),
     ForcedPlan(
         "stopped-member",
-        replace(_PLAIN, snapshot_commands=100_000),
+        replace(_LEVEL_7, snapshot_commands=100_000),
         (edits.roll_back_all_but_one, edits.roll_back_an_edit_and_an_added_plugin),
         plugins=(edits.ORIGINAL,),
     ),
-    ForcedPlan("corrected-watches", _PLAIN, (edits.watch_a_row_that_only_the_follower_has,), plugins=(edits.ORIGINAL,)),
+    ForcedPlan(
+        "corrected-watches", _LEVEL_7, (edits.watch_a_row_that_only_the_follower_has,), plugins=(edits.ORIGINAL,)
+    ),
     ForcedPlan("failing-voters", replace(_PLAIN, replicas=5), (members.slow_down_the_leader, members.lose_two_of_five)),
     ForcedPlan(
         "departures",
@@ -110,7 +128,7 @@ _PLANS: Final = (
         plugins=(gaps.Auctions,),
     ),
     ForcedPlan("backlog", _PLAIN, (gaps.overload_cron_beside_a_plugin,), plugins=(gaps.Auctions,)),
-    ForcedPlan("broken-locks", replace(_PLAIN, first_release=1), (holds.break_locks_around_an_upgrade,)),
+    ForcedPlan("broken-locks", _LEVEL_7, (holds.break_locks_around_an_upgrade,)),
     ForcedPlan(
         "renewals",
         _PLAIN,

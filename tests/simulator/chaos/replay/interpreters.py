@@ -18,11 +18,13 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 
 import click
 import msgpack
 
 from tauraft.protocol import AnswerKind
+from tauraft.server.state_machine import Machine
 from tests.simulator.chaos.plans import AWKWARD
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.awkward_client import LEVEL
@@ -47,10 +49,13 @@ class Replayed(NamedTuple):
 
 
 def record(seeds: Sequence[int]) -> list[Log]:
-    """Play the seeds with the awkward client, and return their logs."""
+    """Play the seeds with the awkward client, and return their logs.
+
+    The logs have commands instead of effects, as in a cluster without third-party plugins, so a replay runs the handlers.
+    """
     found = []
     for seed in seeds:
-        with recording() as logs:
+        with recording() as logs, patch.object(Machine, "may_log_effects", False):
             play(seed, hazards=[AWKWARD])
         for log in logs:
             log.name += f" in seed {seed}"
