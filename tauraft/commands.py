@@ -1,8 +1,8 @@
-"""Re-exports the built-in commands, such as ``Put`` and ``Enqueue``, for use in transactions."""
+"""Re-exports the built-in commands, such as ``Put`` and ``Enqueue``, for use in transactions and handlers."""
 
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.kv.messages import Delete, Get, Put
-from tauraft_primitives.queues.messages import Ack, Enqueue
+from tauraft_primitives.queues.messages import Ack, CancelItem, DeadLetter, Enqueue, OnDeadLetter
 
-__all__ = ["Ack", "Add", "CheckHold", "Delete", "Enqueue", "Get", "Put"]
+__all__ = ["Ack", "Add", "CancelItem", "CheckHold", "DeadLetter", "Delete", "Enqueue", "Get", "OnDeadLetter", "Put"]

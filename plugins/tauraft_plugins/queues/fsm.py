@@ -24,6 +24,8 @@ revision at which the item was put.
 
 A claimed item does not expire. If its ttl runs out during the claim, the item expires when the worker returns it to the
 queue. Likewise, a claimed item that is cancelled stays with its worker, and is removed when the worker returns it.
+
+Other plugins can attach commands to an item. ``_die`` fires them, and ``_end`` drops them (SAFETY 120).
 """
 
 from __future__ import annotations
@@ -37,7 +39,18 @@ from itertools import chain, islice, takewhile
 from typing import Any, ClassVar, Final
 
 from tauraft.errors import InvalidCommand, StaleClaim
-from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm import (
+    FSM,
+    Context,
+    QueryContext,
+    Table,
+    Ticket,
+    answers,
+    applies,
+    attachments_of,
+    session_ended,
+    withdraws,
+)
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
@@ -48,15 +61,18 @@ from tauraft_primitives.queues.messages import (
     CANCELLED,
     ITEMS_BY_ID,
     MAX_PRIORITY,
+    PLUGINS_CONTROL_ITEMS,
     QUEUES,
     Ack,
     AckedBy,
     AckMany,
     Bury,
+    CancelItem,
     Claimed,
     ClaimedFrom,
     Dead,
     DeadItems,
+    DeadLetter,
     Declare,
     Due,
     Enqueue,
@@ -66,6 +82,7 @@ from tauraft_primitives.queues.messages import (
     Forget,
     GiveBack,
     Item,
+    ItemChange,
     ItemInfo,
     ItemRow,
     ItemState,
@@ -73,6 +90,7 @@ from tauraft_primitives.queues.messages import (
     ListedQueue,
     ListQueues,
     Nack,
+    OnDeadLetter,
     Pause,
     Peek,
     Peeked,
@@ -561,6 +579,25 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
 
     # ---- one item by its id ----
 
+    @applies(CancelItem, uses_reserve=True)
+    def cancel_item(self, command: CancelItem, context: Context) -> ItemChange:
+        _check_level(command, context)
+        swept = self._cancel((command.queue, command.id), command, context)
+        return ItemChange(swept.count > 0, swept.found)
+
+    @applies(OnDeadLetter)
+    def on_dead_letter(self, command: OnDeadLetter, context: Context) -> ItemChange:
+        _check_level(command, context)
+        key, attachments = (command.queue, command.id), attachments_of(context)
+        attachments.check(command.command)
+        row = self.items.get(key)
+        if row is None:
+            return ItemChange(False, None)
+        may_die = row.state in COUNTED and not row.is_cancelled
+        if may_die:
+            attachments.attach(key, command.command, command.letter_field)
+        return ItemChange(may_die, row.status)
+
     def _look_up(self, key: Key, context: QueryContext) -> Peeked | None:
         # Below this level, the result would depend on the tauraft version of the member that answers.
         if context.level < ITEMS_BY_ID:
@@ -573,7 +610,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             return None
         return Peeked(key[1], b"", info=_info(key[1], row, self.contents.get(key), context.now_ns))
 
-    def _cancel(self, key: Key, command: Purge, context: Context) -> Swept:
+    def _cancel(self, key: Key, command: Purge | CancelItem, context: Context) -> Swept:
         row = self.items.get(key)
         if row is None or command.if_revision not in (None, row.order):
             return Swept(0, None, context.revision)
@@ -904,6 +941,9 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         # A dead-lettered item never expires, so that an operator can inspect it.
         self._change(key, row, "dead", due_ns=None, expires_ns=None, reason=reason, **changes)
         self.dead[key[0], row.order] = key[1]
+        letter = DeadLetter(*key, row.order, reason, row.attempts, row.history)
+        # A requeued item gets a new ``order``, so no two deaths share one.
+        attachments_of(context).fire(key, f"dead/{row.order}", letter)
         # The message has nothing that varies between items, so that the leader writes it once for all of them.
         context.log(
             logging.WARNING,
@@ -925,6 +965,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         """Move an item to the final ``state``. Unlike ``_finish``, this does not update the queue's counts."""
         opened = self._leave(key, row, context)
         del self.contents[key]
+        attachments_of(context).drop(key)
         changes = self._end_claim(row)
         if state == "acked":
             changes["token"] = row.token  # kept so that the query ``AckedBy`` can return it
@@ -1022,6 +1063,15 @@ def _info(id_: str, row: ItemRow, content: Content | None, now_ns: int) -> ItemI
         due_in=seconds_until(row.due_ns),
         expires_in=seconds_until(row.expires_ns),
     )
+
+
+def _check_level(command: CancelItem | OnDeadLetter, context: Context) -> None:
+    """Refuse a command that a handler has run too early. A client's command is refused before it enters the log."""
+    if context.level < PLUGINS_CONTROL_ITEMS:
+        raise InvalidCommand(
+            f"{command.tag} needs cluster level {PLUGINS_CONTROL_ITEMS}, but this cluster is at level {context.level}; "
+            "upgrade tauraft on all members; nothing changed"
+        )
 
 
 def _why_dead(row: ItemRow) -> str:

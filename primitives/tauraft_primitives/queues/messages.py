@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from dataclasses import field
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Lookup, Prefix, Query, TableName
+from tauraft.fsm import Command, Lookup, Prefix, Query, TableName, encode_attached
 from tauraft.fsm.checks import (
     Checked,
     Duration,
@@ -43,6 +43,8 @@ MAX_GROUPS: Final = 100
 MIN_VISIBILITY_S: Final = 0.2
 ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
+PLUGINS_CONTROL_ITEMS: Final = 8  # the cluster level of ``CancelItem`` and ``OnDeadLetter``
+MAX_ATTACHED_BYTES: Final = 16 << 10  # one log entry may copy the attached commands of hundreds of items
 FIRST_DELAY_S: Final = 1.0
 LONGEST_DELAY_S: Final = 600.0
 # The last entry in the history of a cancelled item. A note from a worker always gets a prefix such as "nack: ", so it
@@ -127,9 +129,10 @@ class ItemInfo:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ItemChange:
-    """The result of ``queue.cancel`` and ``queue.reschedule``. The object is truthy if the call took effect.
+    """The result of ``queue.cancel``, ``queue.reschedule``, ``CancelItem`` and ``OnDeadLetter``.
 
-    ``previous_state`` is the state in which the call found the item, or None if the queue has no record of it.
+    The object is truthy if the call took effect. ``previous_state`` is the state in which the call found the item, or
+    None if the queue has no record of it.
     """
 
     changed: bool
@@ -197,6 +200,80 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
                 check_value(body, "bodies")
             if self.id is not None:
                 raise InvalidArgument("several items cannot share one id; nothing was sent", option="id")
+
+
+@dataclass(frozen=True, slots=True)
+class CancelItem(Checked, Command[ItemChange], fsm=QUEUES, level=PLUGINS_CONTROL_ITEMS, touches="queue"):
+    """Remove a ready, delayed or dead-lettered item, as ``queue.cancel`` does, in a handler or a transaction.
+
+    The ``ItemChange`` is falsy if the item is claimed, finished or unknown, and its ``previous_state`` says which.
+
+    - ``interrupt``: Cancel a claimed item too. Its worker is asked to stop, but may still acknowledge it. The item is
+      neither retried nor dead-lettered.
+    - ``if_revision``: Treat the item as unknown unless it has this ``revision``, from ``Enqueued`` or ``DeadLetter``.
+    """
+
+    _authorized_as = "Purge"  # which ``queue.cancel`` sends
+
+    queue: Name
+    id: Name
+    interrupt: bool = field(default=False, kw_only=True)
+    if_revision: Id | None = field(default=None, kw_only=True)
+
+
+# The commands of third-party plugins contain this class, so a change to its fields changes their stored schemas.
+@dataclasses.dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """Describes an item at the moment when it was dead-lettered, for the command of ``OnDeadLetter``.
+
+    - ``revision``: The revision at which the item was put or last requeued. It differs for each death of an item.
+    - ``reason``: The text that the worker passed to ``bury``, or "max-attempts".
+    - ``history``: How the latest attempts ended, oldest first, with the errors of the workers.
+    """
+
+    queue: str
+    id: str
+    revision: Revision
+    reason: str
+    attempts: int
+    history: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class OnDeadLetter(Checked, Command[ItemChange], fsm=QUEUES, level=PLUGINS_CONTROL_ITEMS, touches="queue"):
+    """Attach ``command`` to an item, so that it runs once each time the item is dead-lettered from now on.
+
+    Only a handler can run this, with ``context.run``, and ``command`` must belong to that handler's plugin. It replaces
+    any command that the plugin has attached to the item before, and can have up to 16 KiB when it is encoded.
+
+    The command runs like that of a timer. If it has a field of the type ``DeadLetter | None``, leave that None, and the
+    queue fills it in. The constructor finds that field, and stores its name in ``letter_field``.
+
+    The ``ItemChange`` is falsy if the item is finished, cancelled or unknown. If its ``previous_state`` is "dead", the
+    item is a dead letter already, and the command runs only if the item is requeued and dies again.
+    """
+
+    queue: Name
+    id: Name
+    command: bytes
+    letter_field: str = field(default="", kw_only=True, repr=False)
+
+    if TYPE_CHECKING:
+
+        def __init__(self, queue: str, id: str, command: Command[Any]) -> None: ...
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        command: object = self.command
+        if isinstance(command, Command):
+            payload, letter_field = encode_attached(command, DeadLetter)
+            object.__setattr__(self, "command", payload)
+            object.__setattr__(self, "letter_field", letter_field)
+        elif not isinstance(command, bytes):
+            raise TypeError(
+                f"command must be a command object, such as Orders.failed(order_id), got {type(command).__name__}"
+            )
+        check_value(self.command, "command", MAX_ATTACHED_BYTES)
 
 
 def generated_id(revision: int) -> str:

@@ -19,6 +19,7 @@ from tauraft.fsm.codecs.payloads import decode_answer, encode_message
 from tauraft.fsm.declarations.misuse import missing_call
 from tauraft.fsm.wording import worded
 from tauraft.server.state_machine import levels
+from tauraft.server.state_machine.attachments import CommandAttachments
 from tauraft.server.state_machine.timers import END
 from tauraft.util.names import SYSTEM, is_bundled
 
@@ -38,8 +39,8 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 class CommandContext:
     """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
 
-    __slots__ = ("_machine", "_random", "fsm", "index", "message", "now_ns", "proposer", "revision", "sequence",
-                 "session", "term")  # fmt: skip
+    __slots__ = ("_machine", "_random", "attachments", "caller", "fsm", "index", "message", "now_ns", "proposer",
+                 "revision", "sequence", "session", "term")  # fmt: skip
 
     def __init__(self, machine: Runner) -> None:
         self._machine = machine
@@ -50,6 +51,10 @@ class CommandContext:
         self.proposer = ""
         self.fsm = ""
         self.message: Message[Any] | None = None
+        # The plugin whose handler has passed the running command to ``run`` as an object, or "". An encoded part does
+        # not count, because a client may have made it.
+        self.caller = ""
+        self.attachments = CommandAttachments(self, machine.system, machine.timers)
 
     def enter(self, fsm: str, session: int | None, sequence: int, revision: int, message: Message[Any] | None) -> None:
         self.fsm, self.session, self.sequence, self.revision, self.message = fsm, session, sequence, revision, message
@@ -143,17 +148,18 @@ class CommandContext:
             at_ns = clock_ns + (AGAIN_NS if self.session is None else 0)
         # The timer table belongs to the system, but is written in the running command's transaction. If the command is
         # rolled back, its timers are too.
-        self._in_timers(lambda: self._machine.timers.schedule(self.fsm, key, at_ns, payload, clock == "wall"))
+        self.as_system(lambda: self._machine.timers.schedule(self.fsm, key, at_ns, payload, clock == "wall"))
 
     def cancel(self, key: str) -> None:
-        self._in_timers(lambda: self._machine.timers.cancel(self.fsm, key))
+        self.as_system(lambda: self._machine.timers.cancel(self.fsm, key))
 
     def log(self, severity: int, message: str) -> None:
         if type(severity) is not int or type(message) is not str:
             raise TypeError("context.log takes a severity, such as logging.WARNING, and a str")
         self._machine.log_lines.append((self.fsm, severity, message))
 
-    def _in_timers(self, act: Callable[[], object]) -> None:
+    def as_system(self, act: Callable[[], object]) -> None:
+        """Call ``act``, which may write to the system's tables as a part of the running command."""
         tables = self._machine.tables
         writer, tables.writer = tables.writer, SYSTEM
         try:
@@ -174,8 +180,9 @@ class CommandContext:
     def run(self, part: Any) -> Any:
         if self.message is None:
             raise TypeError("context.run may only be called by the handler of a command")
-        kept = self.fsm, self.message, self._random
+        kept = self.fsm, self.message, self._random, self.caller
         tables = self._machine.tables
+        self.caller = self.fsm if isinstance(part, Message) else ""
         try:
             if isinstance(part, Message) and self.level >= TYPED_ARGUMENTS:
                 return decode_answer(part, self._machine.run_part(encode_message(part), self.session, self.sequence))
@@ -191,7 +198,7 @@ class CommandContext:
                 error.add_note(advice)
             raise
         finally:
-            self.fsm, self.message, self._random = kept
+            self.fsm, self.message, self._random, self.caller = kept
             tables.writer = self.fsm
 
     def _needs_level(self, method: str, argument: object) -> str:

@@ -52,6 +52,7 @@ def check_commands(new: FSM, old: FSM, system: System, sessions: Sessions, regis
         timers = [row for row in dict.values(table.rows) if row.payload.startswith(starts)]
         found.update((names_of(row.payload)[1], "timers") for row in timers)
     stored = [one for session in sessions for one in commands_of(session, registry)]
+    stored += [(one.payload, "queue items") for row in system.attachments.values() for one in row]
     for calls in (system.missed_calls, system.postponed_calls):
         stored += [(call.payload, "withdrawals") for call in calls.values() if call.payload]
     for payload, what in stored:

@@ -225,7 +225,7 @@ class _Copy:
         tables = [
             table
             for table in machine.tables
-            if (table.owner in names and not table.is_staged) or table.name in TIMER_TABLES
+            if (table.owner in names and not table.is_staged) or table.name in (*TIMER_TABLES, _ATTACHMENTS)
         ]
         self.view: FrozenView = machine.tables.freeze(tables)
         self.is_closed, self._active = False, machine.active_fsms()
@@ -241,6 +241,8 @@ class _Copy:
         for name, key, row in rows:
             if name == _PLACES:
                 is_needed = key[0] == self.name
+            elif name == _ATTACHMENTS:
+                is_needed = any(one.fsm == self.name for one in row)
             else:
                 is_needed = name not in TIMER_TABLES or row.fsm == self.name or row.payload.startswith(self._commands)
             if is_needed:
@@ -358,6 +360,7 @@ def _said(error: BaseException) -> str:
 
 
 _PLACES: Final = f"{SYSTEM}/timer_places"
+_ATTACHMENTS: Final = f"{SYSTEM}/attachments"
 
 
 class Skipped(NamedTuple):

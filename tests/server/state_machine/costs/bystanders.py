@@ -37,6 +37,7 @@ from tauraft_primitives.rates import messages as rates
 from tauraft_primitives.rwlocks import messages as rwlocks
 from tauraft_primitives.semaphores import messages as semaphores
 from tests.primitives.harness import SECOND_NS, SessionOf
+from tests.primitives.mailer import Mailer
 from tests.server.state_machine.costs.meter import Meter
 
 CROWDED: Final = "crowded"
@@ -129,7 +130,8 @@ class World(Meter):
         self.run(self.busy, queues.Ack(acked.token))
         self.run(self.busy, queues.Bury(buried.token, "bad"))
         self.run(holder, queues.Enqueue(CROWDED, b"", priority=-1, group=name))
-        self.run(holder, queues.Enqueue(CROWDED, b"", delay=LONG_S))
+        self.run(holder, Mailer.send(name, delay=LONG_S, queue=CROWDED))
+        self.run(holder, Mailer.failed(name, queues.DeadLetter(name, name, 1, "bad", 1, ())))
         self.wait(waiter, queues.TakeItems(IDLE, wait=True))
 
     def _add_jobs(self, name: str, holder: SessionOf, waiter: SessionOf) -> None:

@@ -11,6 +11,7 @@ from tauraft.protocol.system import Close, Tick, Withdraw
 from tauraft.server.state_machine.handlers.monitor import Handler
 from tests.counting import lines_of
 from tests.primitives.harness import SECOND_NS, Harness, Reply, SessionOf
+from tests.primitives.mailer import Mailer
 
 R = TypeVar("R")
 BUNDLED: Final = [fsm for fsm in find_plugins(autoload=True).fsms if fsm.__module__.startswith("tauraft_plugins.")]
@@ -23,10 +24,13 @@ class Cost(NamedTuple):
 
 
 class Meter(Harness):
-    """A replica with all bundled plugins. While ``costs`` is a list, each step that succeeds appends its cost."""
+    """A replica with all bundled plugins and ``Mailer``.
+
+    While ``costs`` is a list, each step that succeeds appends its cost.
+    """
 
     def __init__(self) -> None:
-        super().__init__(*BUNDLED)
+        super().__init__(*BUNDLED, Mailer)
         self.costs: list[Cost] | None = None
         self.handled: set[Handler] = set()  # the (plugin, tag) pairs of the measured steps
         self.withdrawn: set[Handler] = set()

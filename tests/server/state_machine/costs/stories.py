@@ -34,6 +34,7 @@ from tauraft_primitives.rates import messages as rates
 from tauraft_primitives.rwlocks import messages as rwlocks
 from tauraft_primitives.semaphores import messages as semaphores
 from tests.primitives.harness import SECOND_NS
+from tests.primitives.mailer import Mailer
 from tests.server.state_machine.costs.bystanders import CROWDED, IDLE, World
 
 JULY: Final = read_spec("0 0 1 7 *")  # no bystander's job is due at the same time
@@ -304,6 +305,14 @@ def queueing(world: World) -> None:
     world.pass_time(1)
 
 
+def dead_letters(world: World) -> None:
+    me = world.open()
+    world.run(me, Mailer.send("mail", group="mail", queue=CROWDED))
+    world.run(me, queues.Bury(world.run(me, queues.TakeItems(CROWDED, groups=("mail",)))[0].token, "bad"))
+    world.pass_time(0.001)
+    assert world.run(me, queues.CancelItem(CROWDED, "mail"))
+
+
 def lost_claims(world: World) -> None:
     lost, heir = world.open(), world.open()
     world.run(lost, queues.Enqueue("lost", b""))
@@ -485,7 +494,7 @@ def quota(world: World) -> None:
 
 STORIES: Final[tuple[Callable[[World], None], ...]] = (
     keys, leases, numbers, locking, permits, reading_and_writing, electing, running_once, grouping, partitioning,
-    gates_and_latches, cyclic_barriers, double_barriers, queueing, lost_claims, cron_runs, cron_failures,
-    late_cron_results, cron_runs_in_every_process,
+    gates_and_latches, cyclic_barriers, double_barriers, queueing, dead_letters, lost_claims, cron_runs,
+    cron_failures, late_cron_results, cron_runs_in_every_process,
     signing_in, sessions, gateways, upkeep, quota,
 )  # fmt: skip

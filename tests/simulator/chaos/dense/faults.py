@@ -15,7 +15,7 @@ class DenseNemesis(Nemesis):
 
     def __init__(self, subject: Subject) -> None:
         self._scene = scene = subject.scene
-        releases = [Release((), subject.level)]
+        releases = [Release(subject.plugins, subject.level)]
         super().__init__(scene.world, scene.fork(), releases=releases, favourites=subject.favourite_faults)
         self.workloads = [scene.workload]
         spared = subject.spared_faults

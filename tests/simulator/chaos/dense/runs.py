@@ -20,6 +20,7 @@ from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.dense.allowances import Allowances
 from tests.simulator.chaos.dense.barriers import Barriers
+from tests.simulator.chaos.dense.dead_letters import DeadLetters
 from tests.simulator.chaos.dense.elections import Elections
 from tests.simulator.chaos.dense.faults import DenseNemesis
 from tests.simulator.chaos.dense.groups import Groups, Partitions
@@ -52,6 +53,7 @@ SUBJECTS: Final[dict[str, type[Subject]]] = {
     "partitions": Partitions,
     "once": Once,
     "queues": Queues,
+    "dead-letters": DeadLetters,
     "reads": Reads,
     "watches": Watches,
     "znodes": Ephemerals,

@@ -112,6 +112,7 @@ class Subject:
         favourite_faults: The faults to inject much more often than the others.
         spared_faults: The faults under which the manual does not promise what the subject checks.
         level: The cluster level.
+        plugins: The third-party plugins of all members.
         think_s: The longest pause of a program between two steps.
     """
 
@@ -119,6 +120,7 @@ class Subject:
     favourite_faults: ClassVar[tuple[str, ...]] = ()
     spared_faults: ClassVar[tuple[str, ...]] = ()
     level: ClassVar[int] = levels.NEWEST
+    plugins: ClassVar[tuple[type, ...]] = ()
     think_s: ClassVar[float] = 0.3
 
     def __init__(self, scene: Scene) -> None:
