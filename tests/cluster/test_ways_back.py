@@ -102,7 +102,7 @@ def test_recover_without_a_missing_plugin_lets_the_node_start_again(processes: P
     with pytest.raises(WorkerError, match=f"lacks.*`{command}`"):
         processes.node(data_dir=data_dir)
     told = tauraft(processes, *command.split()[1:], "--yes", directory="d0")
-    assert told["not_run"] == 1 and Path(told["old_data"]).is_dir()
+    assert (told["not_run"], told["warnings"]) == (0, []) and Path(told["old_data"]).is_dir()
     again = processes.node(data_dir=data_dir)
     assert again.ask("cluster.kv.get('kept').value.decode()") == "1"
     again.kill()
@@ -110,8 +110,22 @@ def test_recover_without_a_missing_plugin_lets_the_node_start_again(processes: P
     assert with_it.ask(ADD) == 1, "it begins anew"
 
 
-def test_restore_keeps_the_rows_of_a_plugin_that_it_lacks_but_recover_needs_the_plugin(processes: Processes) -> None:
-    """`tauraft restore` does not need the plugins that the program passes as ``plugins``.
+def test_heal_keeps_the_plugins_rows_of_the_chosen_cluster(processes: Processes) -> None:
+    original = processes.node(data_dir=str(processes.directory / "d0"), expect=1, plugins=TALLY)
+    assert original.ask(ADD) == 1
+    backup, peers = str(processes.directory / "app.tar"), original.ask("list(cluster.addresses)")
+    tauraft(processes, "backup", backup, directory="d0")
+    assert original.ask(ADD) == 2
+    tauraft(processes, "restore", backup, "--hold-off", "0", directory="copy")
+    copy = processes.begin(data_dir=str(processes.directory / "copy"), peers=peers, plugins=TALLY)
+    wait_until(lambda: "was restored or recovered, but" in copy.errors, "the copy logs why it waits")
+    tauraft(processes, "heal", "--keep", original.ask("cluster.status().cluster_id"), directory="copy")
+    wait_until(lambda: original.ask("len(cluster.members())") == 2, "the copy has joined")
+    assert original.ask(ADD) == 3
+
+
+def test_restore_and_recover_keep_the_rows_of_a_plugin_that_they_lack(processes: Processes) -> None:
+    """Neither command needs the plugins that the program passes as ``plugins``.
 
     The plugin's rows are restored anyway, and the plugin is notified that the old sessions have ended.
     """
@@ -127,10 +141,7 @@ def test_restore_keeps_the_rows_of_a_plugin_that_it_lacks_but_recover_needs_the_
     assert not [text for text in again.ask("cluster.status().warnings") if "suspended" in text]
     again.kill()  # the recovered node would wait for this rival
 
-    # `recover` does need the plugin, because it replays the plugin's commands from the log.
-    refused = tauraft(processes, "recover", "--yes", directory="d0")
-    assert "--plugin MODULE" in refused and "--without NAME" in refused
-    tauraft(processes, "recover", "--yes", "--plugin", TALLY[0], directory="d0")
+    assert tauraft(processes, "recover", "--yes", directory="d0")["warnings"] == []
     assert processes.again(node).ask(ADD) == 4
 
 
