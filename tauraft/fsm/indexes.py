@@ -106,7 +106,7 @@ class Index(Generic[T, K, V]):
         return 0 if is_left_out(value) else self._complete_entries().count((value,), (value, BEYOND))
 
     def _rows(self, low: Any, high: Any, reverse: bool, advice: str = "") -> Iterator[tuple[K, V]]:
-        rows, complete = self._table.rows, self._complete_entries()
+        rows, complete = self._table if self._table.is_keeping else self._table.rows, self._complete_entries()
         try:
             entries = complete.range(low, high, reverse=reverse)
         except TypeError as error:

@@ -19,9 +19,11 @@ from sortedcontainers import SortedDict
 
 from tauraft.errors import Refused, TooLarge
 from tauraft.fsm.codecs.batch_encoding import encode_plain
+from tauraft.fsm.codecs.tolerant import tolerant_codec
 from tauraft.fsm.indexes import DeclaredIndex, Index, entries_table, is_left_out, not_unique
 from tauraft.fsm.packing import pack_bytes
 from tauraft.fsm.tables import ABSENT, BEYOND, PROGRESS_ROWS, Table
+from tauraft.fsm.tables.kept import KEPT, has_kept, readable
 from tauraft.fsm.tables.sizes import ROW_BYTES
 from tauraft.fsm.tables.uncollected import never_collect, never_collect_all, never_collect_map
 from tauraft.limits import MAX_KEY_BYTES
@@ -160,6 +162,8 @@ class LocalIndex:
     def _plain_entries(self, batch: list[tuple[Any, Any]]) -> list[Entry]:
         """Return the entries of many rows by a fast path, or none if any of the rows needs ``_checked_entries``."""
         keys, rows = zip(*batch, strict=True)
+        if has_kept(keys + rows):
+            return []
         try:
             values = list(map(self._function, keys, rows))
             if values != list(map(self._function, keys, rows)):
@@ -195,7 +199,7 @@ class LocalIndex:
 
     def matches_rows(self) -> bool:
         """Return whether the index function still gives the value of each entry. This reads all entries."""
-        return all(self._function(key, self.table.rows[key]) == value for value, key in self.entries.rows)
+        return all(self._function(key, self.table[key]) == value for value, key in self.entries.rows)
 
     def _entry_or_fault(self, key: Any, row: Any) -> Indexed:
         try:
@@ -206,9 +210,14 @@ class LocalIndex:
             return _described(error)
 
     def _entry(self, key: Any, row: Any) -> Entry | None:
+        if type(row) in KEPT or type(key) in KEPT:
+            key, row = readable(self.table.name, key), readable(self.table.name, row)
         value = self._function(key, row)
         codec, entry, is_indexed = self.entries.key_codec, (value, key), not is_left_out(value)
-        packed = codec.pack(entry) if is_indexed else None  # this checks the value's type before it is compared
+        try:
+            packed = codec.pack(entry) if is_indexed else None  # this checks the value's type before it is compared
+        except TypeError:  # the value may be a dataclass with unknown fields
+            packed = tolerant_codec(codec.schema, keeps_unknown=False).pack(entry)
         if self._function(key, row) != value:
             raise RuntimeError(
                 f"the function of the index {self.name} gives different values for the same row; it must depend only "

@@ -7,7 +7,7 @@ handler never sees one (``tables.keeping``). Code that takes a row from those pl
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, total_ordering
 from typing import Any, Final, final
@@ -75,6 +75,10 @@ FIRST_KEPT_KEY: Final = KeptKey(b"")  # sorts after all decoded keys, and before
 KEPT: Final = (KeptRow, KeptKey)
 
 
+def has_kept(values: Iterable[Any]) -> bool:
+    return not set(map(type, values)).isdisjoint(KEPT)
+
+
 def readable(table: str, row: Any) -> Any:
     """Return a row or key of ``table`` as a handler may see it. Raises ``Refused`` if this code cannot decode it."""
     if type(row) not in KEPT:
@@ -82,6 +86,11 @@ def readable(table: str, row: Any) -> Any:
     if row.why:
         raise unreadable(f"a {'row' if type(row) is KeptRow else 'key'} of {table}", row.why)
     return row.value
+
+
+def readable_pairs(table: str, pairs: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+    """Yield the rows of a range as a handler may see them. The caller has checked that no kept key is in the range."""
+    return ((key, readable(table, row)) for key, row in pairs if type(key) is not KeptKey)
 
 
 def unreadable(what: str, why: str) -> Refused:
@@ -145,7 +154,7 @@ class StoredCodec(ValueCodec):
 
     def _kept_key(self, data: bytes) -> KeptKey:
         schema, packed, prefix = self.schema, unpack_bytes(data), []
-        if isinstance(schema, FixedTuple):
+        if isinstance(schema, FixedTuple) and type(packed) is list:
             for part, one in zip(schema.parts, packed, strict=False):
                 if isinstance(found := stored_codec(part, is_key=True).decode(pack_bytes(one)), KeptKey):
                     break

@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date, time, timedelta
 from enum import Enum
+from types import SimpleNamespace
 from typing import Any, Final
 from uuid import UUID
 
@@ -18,9 +19,11 @@ from tauraft.fsm.codecs.codec import CodecError
 from tauraft.fsm.codecs.registrations import registered, registrations_in
 from tauraft.fsm.schema import Custom
 from tauraft.fsm.tables import ABSENT, BEYOND, Table
+from tauraft.fsm.tables.kept import KeptKey
 from tauraft.limits import MAX_BROWSED_ROWS
 from tauraft.protocol.sql_values import from_wire, pack_rows
 from tauraft.server.sql.columns import TableShape
+from tauraft.server.sql.encoded import known_parts
 
 ENOUGH_BYTES: Final = 1 << 20  # the size of a page; its last row may exceed it
 _KEYS: Final = (str, int, bytes, UUID, date, time, timedelta)  # the types of keys that have a single part
@@ -64,13 +67,20 @@ def browse(
     if under and not shape.has_key_parts:
         return _the_one(table, shape, under, longest), None
     low, high = _bounds(under, prefix, shape.has_key_parts)
+    is_whole = low is None and high is None
     found: list[bytes] = []
     size, last = 0, ABSENT
     try:
+        if not is_whole:
+            table.check_range(low, high)
         if cursor is not None:
             last = table.key_codec.decode(cursor)
+            if type(last) is KeptKey and not table.is_keeping:
+                raise CodecError(last.why)
             low, high = (low, last) if reverse else (last, high)
-        for key, row in table.range(low, high, reverse=reverse):
+        for key, row in table.stored_range(low, high, reverse=reverse):
+            if type(key) is KeptKey and not is_whole:
+                continue
             if key == last:
                 continue  # skip the last row of the previous page
             if len(found) == limit or size > ENOUGH_BYTES:
@@ -93,12 +103,13 @@ def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], long
 
     ``key`` is a list that contains the one value to look up. Return a list with the packed row, or an empty list.
     """
-    row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
+    row = table.rows.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
     return [] if row is ABSENT else [_packed(table, shape, key[0], row, longest)]
 
 
 def _packed(table: Table[Any, Any], shape: TableShape, key: Any, row: Any, longest: int | None) -> bytes:
     customs = registrations_in(table.row_codec.schema)
+    key, row = known_parts(table.key_codec.schema, key), known_parts(table.row_codec.schema, row)
     return pack_rows([[_readable(cell, longest, customs) for cell in shape.cells(key, row)]])
 
 
@@ -119,6 +130,8 @@ def _readable(value: Any, longest: int | None, customs: Mapping[type, Custom]) -
         return value.value
     if isinstance(value, (str, bytes)):
         return value if longest is None else value[:longest]
+    if isinstance(value, SimpleNamespace):
+        value = vars(value)
     if isinstance(value, Mapping):
         if all(type(name) is str for name in value):
             return {name: _readable(item, longest, customs) for name, item in value.items()}

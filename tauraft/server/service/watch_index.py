@@ -16,6 +16,8 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from tauraft.fsm.tables.kept import KeptKey
+
 W = TypeVar("W")
 
 
@@ -34,6 +36,15 @@ class KeyRange(NamedTuple):
         if is_exact:
             return bool(key == low)
         return (low is None or key >= low) and (high is None or key < high)
+
+    @property
+    def is_bounded(self) -> bool:
+        """Whether this is a range, but not the whole table, so that ``holds`` depends on the order of the keys."""
+        return not self.is_exact and (self.low is not None or self.high is not None)
+
+    def may_hold(self, key: Any) -> bool:
+        """Return what ``holds`` returns, or for a key that this code cannot decode, whether it may be in the range."""
+        return key.may_lie_between(self.low, self.high) if type(key) is KeptKey and self.is_bounded else self.holds(key)
 
 
 class WatchIndex(Generic[W]):

@@ -19,7 +19,7 @@ not depend on sessions.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -29,6 +29,7 @@ from tauraft import errors
 from tauraft.fsm.codecs.caller_types import difference, layout_of
 from tauraft.fsm.codecs.codec import CodecError, ValueCodec, pack_bytes
 from tauraft.fsm.tables import ABSENT, Change, Table
+from tauraft.fsm.tables.kept import FIRST_KEPT_KEY, KeptKey, has_kept, unreadable
 from tauraft.limits import MAX_EVENTS_BYTES, MAX_WATCHES
 from tauraft.protocol import (
     Credit,
@@ -291,6 +292,10 @@ class WatchService:
                 if found := difference(new, old, "the key"):
                     raise CodecError(found)
             low, high = (table.key_codec.decode(bound) if bound else None for bound in (message.low, message.high))
+            for bound in (low, high):
+                # One key is found by its bytes, so a newer client can watch a key that this code cannot decode.
+                if type(bound) is KeptKey and (message.low != message.high or not table.is_keeping):
+                    raise CodecError(bound.why)
         except CodecError as error:
             self._end(
                 watcher,
@@ -420,6 +425,8 @@ class WatchService:
         if (table := self._log.table(name)) is not None:
             self._rebind_if_replaced(table)
         index = self._indexes.get(name)
+        if index is not None and table is not None and table.is_keeping and has_kept(keys):
+            return [one for one in index if one.range is not None and any(map(one.range.may_hold, keys))]
         return [] if index is None else index.find(keys)
 
     def bookmark(self) -> None:
@@ -502,7 +509,8 @@ class WatchService:
             return self._send_state(watcher)
         start = log.number_after(watcher.position)
         frames = log.frames(start, FRAMES_A_SLICE)
-        name, holds = watcher.message.table, keys.holds
+        name = watcher.message.table
+        holds = keys.may_hold if (table := log.table(name)) is not None and table.is_keeping else keys.holds
         for frame in frames:
             changes = [change for change in frame.changes if change[0] == name and holds(change[1])]
             if changes and not self._tell(watcher, frame, changes):
@@ -529,11 +537,15 @@ class WatchService:
         assert keys is not None
         past = log.at(table, revision)
         if keys.is_exact:
-            row = past.get(keys.low)
-            rows = iter([] if row is None else [(keys.low, row)])
+            row = past.stored_row(keys.low)
+            rows = iter([] if row is None or row is ABSENT else [(keys.low, row)])
         else:
             low = keys.low if watcher.state_next is ABSENT else watcher.state_next
-            rows = past.range(low, keys.high)
+            rows = past.stored_range(low, keys.high)
+            if table.is_keeping and keys.is_bounded:
+                if self._ends_at_kept_key(watcher, (key for key, _ in past.stored_range(FIRST_KEPT_KEY, None))):
+                    return False
+                rows = (pair for pair in rows if type(pair[0]) is not KeptKey)
         sent: list[Any] = []
         size = 0
         for key, row in rows:
@@ -551,6 +563,16 @@ class WatchService:
         self._flush(watcher, revision)
         return not watcher.is_over
 
+    def _ends_at_kept_key(self, watcher: _Watcher, keys: Iterable[Any]) -> bool:
+        """End the watch of a range, and return True, if this code cannot tell whether one of ``keys`` is in it."""
+        assert watcher.range is not None
+        for key in keys if watcher.range.is_bounded else ():
+            if type(key) is KeptKey and watcher.range.may_hold(key):
+                self._flush(watcher)
+                self._end(watcher, unreadable(f"a key of {watcher.message.table}", key.why))
+                return True
+        return False
+
     # ---- sending ----
 
     def _tell(self, watcher: _Watcher, frame: RevisionChanges, changes: Sequence[Change]) -> bool:
@@ -562,6 +584,8 @@ class WatchService:
             return True  # the client's cursor was ahead of this replica
         table = self._log.table(watcher.message.table)
         assert table is not None
+        if table.is_keeping and self._ends_at_kept_key(watcher, (change[1] for change in changes)):
+            return False
         encode_key, encode_row = table.key_codec.encode, table.row_codec.encode
         rows: list[Any] = []
         size = 0

@@ -33,6 +33,8 @@ from tauraft.fsm.codecs.unions import member_finder, stored_value
 from tauraft.fsm.declarations.shapes import view_name
 from tauraft.fsm.schema import Custom, Enumeration, FixedTuple, Map, OneOf, Record, Repeated, Scalar, Schema, Union
 from tauraft.records import dataclass
+from tauraft.server.sql.encoded import unwrapped, with_kept_values
+from tauraft.util.names import is_bundled
 
 ToJSON = Callable[[Any], str]
 _quote: Callable[[str], str] = json.encoder.encode_basestring
@@ -97,13 +99,19 @@ def describe_table(table: str, key_schema: Schema, row_schema: Schema) -> TableS
         f"{_blob(e) if kind == 'BLOB' and e.startswith('v') else _cast(e, kind)} AS {identifier(name)}"
         for name, kind, e in columns
     )
+    key_text, row_text, key_to_json, row_to_json = "key", "value", key.to_json, row.to_json
+    if not is_bundled(table):
+        is_record = isinstance(row_schema, Record)
+        key_text, key_to_json = unwrapped(key_text), with_kept_values(key_to_json, key_schema, is_spread=False)
+        row_text = row_text if is_record else unwrapped(row_text)
+        row_to_json = with_kept_values(row_to_json, row_schema, is_spread=is_record)
     select = (
-        f"SELECT {listed} FROM (SELECT {_read('key', key)} AS k, {_read('value', row)} AS v FROM {{source}} "
+        f"SELECT {listed} FROM (SELECT {_read(key_text, key)} AS k, {_read(row_text, row)} AS v FROM {{source}} "
         f"WHERE view = {literal(view_name(table))})"
     )
     shown_columns = tuple((name, kind) for name, kind, _ in columns)
     row_fields = tuple(name for name, _ in row.fields) if is_spread else None
-    return TableShape(view_name(table), shown_columns, select, key.to_json, row.to_json, has_key_parts, row_fields)
+    return TableShape(view_name(table), shown_columns, select, key_to_json, row_to_json, has_key_parts, row_fields)
 
 
 def _blob(text: str) -> str:

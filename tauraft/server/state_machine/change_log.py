@@ -38,6 +38,7 @@ from tauraft.fsm.codecs.registrations import registered
 from tauraft.fsm.frozen import FrozenMap, OrderedFrozenSet
 from tauraft.fsm.schema import HAS_CUSTOM, Enumeration, FixedTuple, OneOf, Record, Repeated, Scalar, Schema, Union
 from tauraft.fsm.tables import ABSENT, Change, Table, TableSet
+from tauraft.fsm.tables.kept import FIRST_KEPT_KEY, KEPT, readable, readable_pairs
 from tauraft.fsm.tables.uncollected import untrack
 from tauraft.server.state_machine.sessions.store import Sender
 from tauraft.util.names import SYSTEM
@@ -95,6 +96,7 @@ class ChangeLog:
         self._cut = 0  # frames deleted from the list so far; add this to a list index to get a frame number
         self._bytes = 0
         self._weighers: dict[str, tuple[Weigh | None, Weigh | None] | None] = {}
+        self._keeping_changes = 0  # the count of ``tables`` for which the weighers were made
         self._pasts: dict[tuple[str, int], _Past] = {}
         self.reshaped_at: dict[str, int] = {}  # by plugin: the revision of its last upgrade
 
@@ -103,6 +105,9 @@ class ChangeLog:
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Add the row changes of one log entry, in the order of their revisions."""
         weighers = self._weighers
+        if self._keeping_changes != self._tables.keeping_changes:
+            self._keeping_changes = self._tables.keeping_changes
+            weighers.clear()
         weight, replaced, count = FRAME_BYTES * len(frames), 0, 0
         for frame in frames:
             foreign = 0  # the number of changes to system tables
@@ -188,7 +193,8 @@ class ChangeLog:
         if name.startswith(f"{SYSTEM}/"):
             return None
         table = self._tables[name]
-        return weigher(table.key_codec.schema), weigher(table.row_codec.schema)
+        weigh_key, weigh_row = weigher(table.key_codec.schema), weigher(table.row_codec.schema)
+        return (_or_kept(weigh_key), _or_kept(weigh_row)) if table.is_keeping else (weigh_key, weigh_row)
 
     # ---- reading ----
 
@@ -248,12 +254,28 @@ class Past:
         row = self._replaced.get(key, _UNCHANGED)
         if row is _UNCHANGED:
             return self._table.get(key)
-        return None if row is ABSENT else row
+        return None if row is ABSENT else readable(self._table.name, row)
+
+    def stored_row(self, key: Any) -> Any:
+        """Return a row as the table holds it, which may be a ``KeptRow``, or ``ABSENT``."""
+        return self._replaced[key] if key in self._replaced else self._table.rows.get(key, ABSENT)
 
     def range(self, low: Any = None, high: Any = None) -> Iterator[tuple[Any, Any]]:
+        self.check_range(low, high)
+        pairs = self.stored_range(low, high)
+        return readable_pairs(self._table.name, pairs) if self._table.is_keeping else pairs
+
+    def check_range(self, low: Any, high: Any) -> None:
+        """Raise ``Refused`` if a key that this code cannot decode may have been in this range."""
+        for key, _ in self.stored_range(FIRST_KEPT_KEY, None) if self._table.is_keeping else ():
+            if key.may_lie_between(low, high):
+                readable(self._table.name, key)
+
+    def stored_range(self, low: Any, high: Any) -> Iterator[tuple[Any, Any]]:
+        """Iterate like ``range``, but over the keys and rows as the table holds them (``Table.stored_range``)."""
         replaced = self._replaced
         if not replaced:
-            yield from self._table.range(low, high)
+            yield from self._table.stored_range(low, high)
             return
         rows = self._table.rows
         bounds = (True, False)
@@ -346,6 +368,11 @@ def weigh_value(value: Any) -> int:
         part = getattr(value, name, None)
         total += 8 if part is None or type(part) is int else weigh_value(part)
     return total
+
+
+def _or_kept(weigh: Weigh | None) -> Weigh:
+    """Extend a weigher to kept keys and rows, which hold both their bytes and what was decoded from them."""
+    return lambda value: 2 * len(value.data) if type(value) in KEPT else 0 if weigh is None else weigh(value)
 
 
 def _record_weigher(schema: Record) -> Weigh | None:

@@ -207,7 +207,7 @@ class ImageReader:
                 self._fsms[name] = with_indexes_of_level(registry.make_lazily(name, version), self._level)
         tables = [*self._system.tables(), *self._plugins_tables()]
         self._known = {table.name for table in tables}
-        self._loader = RowLoader(tables)
+        self._loader = RowLoader(tables, keeps_undecodable=self._header.versions.get(SYSTEM, 0) >= levels.LOGS_EFFECTS)
         self._sessions: list[Session] = []
         self._requests: list[Record] = []
         self._hashes_left_out = 0

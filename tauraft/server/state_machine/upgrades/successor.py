@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 from tauraft.fsm import FSM, QueryContext, Table
+from tauraft.fsm.codecs.overwriting import has_unknown_fields
 from tauraft.fsm.declarations.attributes import (
     all_tables,
     attach_indexes,
@@ -28,7 +29,9 @@ from tauraft.fsm.declarations.attributes import (
 from tauraft.fsm.declarations.migrations import DeclaredMigration
 from tauraft.fsm.indexes import IndexWriter
 from tauraft.fsm.local_indexes import LocalIndex
+from tauraft.fsm.packing import unpack_bytes
 from tauraft.fsm.tables import ABSENT, TableSet
+from tauraft.fsm.tables.kept import KeptRow, readable
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.upgrades.rows import convert_row, migrations_from, why_not_after
 
@@ -162,7 +165,8 @@ class Successor:
 
     def _migrate(self, migration: DeclaredMigration, key: Any, row: Any, context: QueryContext) -> None:
         new, name = self.new, migration.method.__name__
-        result = migration.method(new, key, row, context)
+        source = self._migrated[migration.source]
+        result = migration.method(new, readable(source.name, key), readable(source.name, row), context)
         if result is None and (migration.discards or migration.source in new.drops):
             return
         if result is None:
@@ -179,12 +183,21 @@ class Successor:
         target[result[0]] = result[1]
         if len(target) == count:
             raise ValueError(f"{name}() returned the key {result[0]!r:.80}, which would overwrite another row")
+        if _has_unknown_fields(source, row) and not _has_unknown_fields(target, target.rows.get(result[0])):
+            raise TypeError(
+                f"{name}() would erase fields that another release added to the rows of {source.name}; declare them in "
+                f"the row class of version {self.old.version} too"
+            )
 
     def unstage(self) -> None:
         """Give the staged tables their final names, and let the shared tables maintain the new version's indexes."""
         for table in self.staged:
             table.unstage(is_hidden=id(table) in self._indexes)
         attach_indexes(self.new)
+
+
+def _has_unknown_fields(table: Table[Any, Any], row: Any) -> bool:
+    return type(row) is KeptRow and has_unknown_fields(table.row_codec.schema, unpack_bytes(row.data))
 
 
 def _convert(before: Table[Any, Any], after: Table[Any, Any], key: Any, row: Any, context: QueryContext) -> None:
