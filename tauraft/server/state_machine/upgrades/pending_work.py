@@ -10,6 +10,7 @@ from typing import Any
 from tauraft.fsm import FSM, Table, Ticket
 from tauraft.fsm.codecs.codec import names_of, pack_bytes
 from tauraft.fsm.schema import Record, walk
+from tauraft.fsm.tables.kept import KeptRow
 from tauraft.protocol.delegation import Attempt
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.sessions.store import Session, Sessions
@@ -111,6 +112,8 @@ def _tickets(tables: list[Table[Any, Any]]) -> set[tuple[int, int]]:
         value = values.pop()
         if isinstance(value, Ticket):
             found.add((value.session, value.sequence))
+        elif isinstance(value, KeptRow):
+            values.append(value.value)
         elif isinstance(value, Mapping):
             values += [*value, *value.values()]
         elif isinstance(value, tuple | frozenset):

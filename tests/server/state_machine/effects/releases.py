@@ -48,6 +48,10 @@ def release(is_new):
             answer = _acts[-1](self, classes, context)
             return answer if isinstance(answer, order) else None
 
+        @applies
+        def file(self, context: Context, row: order) -> None:
+            self.archive[0] = (row,)
+
     classes = SimpleNamespace(State=state, Line=line, Order=order, Place=place, Orders=Orders)
     return classes
 

@@ -5,10 +5,14 @@ from dataclasses import asdict, fields, replace
 import pytest
 
 from tauraft.errors import Refused
-from tauraft.fsm import Table
+from tauraft.fsm import QueryContext, Table, migrates
+from tauraft.fsm.codecs.payloads import encode_message
+from tauraft.fsm.packing import pack_bytes
 from tauraft.protocol.sql_values import unpack_rows
+from tauraft.protocol.system import Activate
 from tauraft.server.administration.browsing import browse
 from tauraft.server.sql.columns import describe_table
+from tauraft.server.state_machine import Item
 from tests.server.state_machine.effects.releases import NEW, OLD, ORDERS, Members, restarted, snapshot_of
 
 RED, BLUE, PLAIN = NEW.Line("cup", 1, "red"), NEW.Line("mug", 1, "blue"), NEW.Line("pot", 1)
@@ -188,3 +192,55 @@ def test_the_console_pages_through_kept_keys_and_rows(members):
 
     assert pages(ORDERS) == [("held", 2, "held"), ("paid", 1, "open"), ("plain", 3, "open")]
     assert pages("acme.orders/totals") == [("ada", "open", 1), ("eve", "sent", 3), ("bob", "held", 2)]
+
+
+def test_a_read_of_the_past_sees_kept_rows_as_a_handler_does(members):
+    members.store("orders", "held", HELD)
+    revision, log = members.old.revision, members.old.change_log
+    members.run(members.new, lambda fsm, *_: [table.clear() for table in fsm.tables()])
+    orders, totals = (log.at(members.old.tables[name], revision) for name in (ORDERS, "acme.orders/totals"))
+    assert orders.get("paid").count == 1 and [row.count for _, row in orders.range("p")] == [1, 3]
+    assert list(totals.range(("c",))) == [(("eve", "sent"), 3)]
+    with refused("orders"):
+        orders.get("held")
+    with refused("totals"):
+        list(totals.range())
+
+
+def test_a_timer_can_carry_a_row_with_unknown_fields(members):
+    def schedule(fsm, _, context):
+        context.schedule("later", context.now_ns + 1, OLD.Orders.file(fsm.orders["paid"]))
+
+    _ = members.run(members.old, schedule).value
+    members.advance(1)
+    assert members.old.tables["acme.orders/archive"][0] == (on_old(members, lambda fsm: fsm.orders["paid"]),)
+
+
+class Shares(OLD.Orders, version=2):
+    pass
+
+
+class Moves(OLD.Orders, version=2):
+    @migrates(OLD.Orders, "orders")
+    def double(self, key: str, row: OLD.Order, context: QueryContext) -> tuple[str, OLD.Order]:
+        return key, replace(row, count=2 * row.count)
+
+
+class Rebuilds(OLD.Orders, version=2):
+    @migrates(OLD.Orders, "orders")
+    def double(self, key: str, row: OLD.Order, context: QueryContext) -> tuple[str, OLD.Order]:
+        return key, OLD.Order(2 * row.count)
+
+
+def upgraded(members, version):
+    """Return the row that new code reads after a member with old code has upgraded to ``version``."""
+    machine = restarted(members.old, OLD.Orders, version)
+    members.append(members.batch([Item(0, 0, 0, 0, encode_message(Activate("acme.orders", 2, b"")))]), [machine])
+    assert machine.system.manifest["acme.orders"].version == (1 if version is Rebuilds else 2)
+    stored = {key: row for table, key, row in snapshot_of(machine)[1] if table == ORDERS}
+    return members.new.tables[ORDERS].row_codec.decode(stored[pack_bytes("paid")])
+
+
+@pytest.mark.parametrize(("version", "count"), [(Shares, 1), (Moves, 2), (Rebuilds, 1)])
+def test_an_upgrade_keeps_unknown_fields_or_is_refused(members, version, count):
+    assert upgraded(members, version) == replace(PAID, count=count)
