@@ -34,6 +34,7 @@ from tauraft.errors import NotLeader as NotLeader
 from tauraft.errors import Outcome as Outcome
 from tauraft.errors import Overloaded as Overloaded
 from tauraft.errors import PluginMissing as PluginMissing
+from tauraft.errors import PluginOutdated as PluginOutdated
 from tauraft.errors import PluginSuspended as PluginSuspended
 from tauraft.errors import QueueEmpty as QueueEmpty
 from tauraft.errors import QuotaExceeded as QuotaExceeded

@@ -132,6 +132,9 @@ class Status:
     ``old_versions_needed_by`` has a key for each plugin that was upgraded or retired, for as long as some member has an
     old version of it installed. The value lists the peer ids of the members that may still need an old version. Once it
     is empty, the classes of the versions before the active one can be removed, or all classes of a retired plugin.
+
+    ``may_edit_plugins`` is true if the cluster has a third-party plugin, and an edit of it needs no new version. After an
+    upgrade from tauraft 0.11.0, it is false until all members are upgraded and have discarded their older log entries.
     """
 
     namespace: str
@@ -156,6 +159,7 @@ class Status:
     stop_reserved_s: float = 0.0
     backup_age_s: float | None = None  # the age of the newest automatic backup, or None if the node knows of none
     old_versions_needed_by: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    may_edit_plugins: bool = False
 
     @property
     def plugins_of_others(self) -> dict[str, int]:

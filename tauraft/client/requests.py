@@ -38,6 +38,9 @@ class Requests:
         self._unanswered[request.number] = request
         self._send(request)
 
+    def get(self, number: int) -> Request | None:
+        return self._unanswered.get(number)
+
     def take(self, number: int) -> Request | None:
         """Remove and return a request that was answered or is no longer wanted. Return None if it is unknown."""
         self._held.pop(number, None)

@@ -37,8 +37,9 @@ class Submission:
     """
 
     __slots__ = (
-        "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "mark",
-        "names_token", "payload", "remind", "sequence", "step", "times_sent", "types", "wait_ns", "waits", "was_early",
+        "after", "awaited_code", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded",
+        "is_unwatched", "mark", "names_token", "payload", "remind", "sequence", "step", "times_sent", "types", "wait_ns",
+        "waits", "was_early",
     )  # fmt: skip
 
     def __init__(self, payload: bytes, waits: bool | None, wait_ns: int, deadline_ns: int, done: Done | None) -> None:
@@ -50,7 +51,8 @@ class Submission:
         self.done = done
         self.sequence = 0
         self.step = Step.UNSENT
-        self.times_sent = 0
+        self.times_sent = 0  # This leaves out the copies that were refused for lack of their code.
+        self.awaited_code = ""  # The cause of the last ``PluginOutdated``.
         self.after = 0  # The mark of the last background operation that began before this command (``Order``).
         self.is_overdue = False  # True if its timeout expired while it waited for such an operation.
         self.was_early = False  # True if it has reached the cluster before its predecessor.
@@ -97,7 +99,7 @@ class Request:
     one before this request.
     """
 
-    __slots__ = ("after", "deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")
+    __slots__ = ("after", "awaited_code", "deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")
 
     def __init__(
         self,
@@ -113,6 +115,7 @@ class Request:
         self.repeatable = repeatable
         self.in_order = in_order
         self.after = 0
+        self.awaited_code = ""  # The cause of the last ``PluginOutdated``.
         self.deadline_ns = deadline_ns
         self.done: Done | None = done
         self.step = Step.UNSENT
@@ -125,17 +128,17 @@ class Request:
 
 
 class Retry:
-    """A timer that resends a command after an overloaded replica has refused it."""
+    """A timer that resends a command or a query that a replica has refused for the moment."""
 
-    __slots__ = ("deadline_ns", "submission")
+    __slots__ = ("deadline_ns", "refused")
 
-    def __init__(self, submission: Submission, deadline_ns: int) -> None:
-        self.submission = submission
+    def __init__(self, refused: Submission | Request, deadline_ns: int) -> None:
+        self.refused = refused
         self.deadline_ns = deadline_ns
 
     @property
     def step(self) -> Step:
-        return self.submission.step
+        return self.refused.step
 
 
 class Reminding:

@@ -315,6 +315,25 @@ class PluginSuspended(Suspended):
     wire_attributes: ClassVar[tuple[str, ...]] = ("plugin",)
 
 
+class PluginOutdated(Unavailable):
+    """The call needs a method or a parameter that the leader, or the member that serves the caller, does not have.
+
+    Another member has it, so a deployment is under way. The call has waited for the code until its timeout. ``cause``
+    names what is missing, and where.
+    """
+
+    cause: str = ""
+    outcome: Outcome = "not-applied"
+    retry_after: float | None = 0.25
+    wire_attributes: ClassVar[tuple[str, ...]] = ("cause",)
+
+    @classmethod
+    def of(cls, cause: str, *, may_have_run: bool = False) -> PluginOutdated:
+        if may_have_run:
+            return cls(f"{cause}. The call may have taken effect (at most once)", cause=cause, outcome="unknown")
+        return cls(f"{cause}. The call had no effect", cause=cause)
+
+
 class LockLost(TauraftError):
     """A lock, permit or lease was lost. ``token`` is its fencing token, which is no longer valid."""
 

@@ -20,6 +20,7 @@ from tauraft.handle import Frame, State
 from tauraft.keys import Rank
 from tauraft.protocol.calls import COMPARE_TYPES
 from tauraft.server.service import command_service
+from tauraft.server.state_machine import levels
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.testing.rolling_upgrade import restart_with
 
@@ -232,7 +233,10 @@ def gate(colour: Any) -> Any:
     return Gate
 
 
-def test_a_waiting_command_is_not_misread_after_a_reconnect_to_a_member_with_other_code() -> None:
+def test_a_waiting_command_is_not_misread_after_a_reconnect_to_a_member_with_other_code(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(levels, "NEWEST", levels.LOGS_EFFECTS - 1)  # later levels refuse to start with such an edit
     with SimulatedCluster(replicas=1, plugins=[gate(Colour)]) as cluster:
         client, node = cluster.client(), cluster.world.nodes[0]
 

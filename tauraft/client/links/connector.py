@@ -340,12 +340,14 @@ class Connector:
             self.last_failure = str(error) or "the replica did not answer in time"
             self._nobody_listens = isinstance(error.__cause__, NobodyListens)
             fatal_error = error.fatal_error if isinstance(error, LinkFailed) else None
-            is_waited_for = self._waits_for_plugins and isinstance(fatal_error, PluginMissing)
-            if fatal_error is not None and not is_waited_for and self._is_new():
+            if fatal_error is not None and self._fails_start(fatal_error):
                 # A starting client gets the error at once. A client that has been served before keeps trying, because
                 # another process may take over the node.
                 raise fatal_error from None
             return None
+
+    def _fails_start(self, error: TauraftError) -> bool:
+        return self._is_new() and not (self._waits_for_plugins and isinstance(error, PluginMissing))
 
     async def _connect_spare(self, member: LeaderIs | None, nursery: trio.Nursery) -> Attempt | None:
         try:
@@ -359,7 +361,7 @@ class Connector:
         try:
             with trio.fail_after(WELCOME_TIMEOUT_S):
                 attempt.link = await self.dialer.dial(attempt, member if member and member.peer_id else None, nursery)
-                if self._is_new() and isinstance(refusal := self._start_error(), TauraftError):
+                if isinstance(refusal := self._start_error(), TauraftError) and self._fails_start(refusal):
                     raise LinkFailed(str(refusal), refusal)
                 attempt.link.send(replace(self._hello, version=attempt.link.protocol))
                 await attempt.welcomed.wait()
@@ -387,6 +389,7 @@ class Connector:
         self.session.link_up(attempt.link)
         if self.dialer.has_choice:
             nursery.start_soon(spare.keep)
+            self.session.on_outdated = spare.hurry
         try:
             await self._until_move(attempt, spare)
         except trio.Cancelled:

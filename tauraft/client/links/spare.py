@@ -7,6 +7,7 @@ old one hangs, seconds before the silent connection is given up.
 The spare link goes to the leader if the current link does not, because that is where the client moves next. The current
 member normally serves the session meanwhile, so dials are spread over some seconds and back off when they fail. A member
 that lags behind knows the leader but renews no session, so a session that is about to expire does not wait for its turn.
+Neither does a session with a call whose plugin code the current member may lack.
 
 A busy member spreads the handshakes further, by letting them wait. The client then dials nobody else meanwhile.
 """
@@ -69,6 +70,7 @@ class Spare:
         self._scope = trio.CancelScope()
         self._waiting = trio.CancelScope()
         self._dials = 0
+        self._is_hurried = False
         self._leader = current.leader.peer_id
         # The members are tried in the order of these numbers. A connection to the member that was left still exists,
         # unless that member has failed.
@@ -91,6 +93,12 @@ class Spare:
         spare, self._attempt = self._attempt, None
         return spare
 
+    def hurry(self) -> None:
+        """Dial the leader at once, because it may have plugin code that the current member lacks."""
+        if self._dials < URGENT_DIALS and self._must_dial_leader():
+            self._is_hurried = True
+            self._waiting.cancel()
+
     async def keep(self) -> None:
         with self._scope:
             while True:
@@ -102,6 +110,7 @@ class Spare:
                 if not self._waiting.cancel_called:
                     self._dials += 1
                     self._consider(await self._dial(self._next_member()))
+                    self._is_hurried = False
 
     async def _dial(self, member: LeaderIs | None) -> Attempt | None:
         """Dial ``member``. If it is slow, wait for its handshake while the session is served under the same leader."""
@@ -151,6 +160,8 @@ class Spare:
             return inf if is_useful else LEADERLESS_TIMEOUT_S * (0.75 + share / 2)
         if not self._must_dial_leader() and (is_useful or not self._others()):
             return inf
+        if self._is_hurried:
+            return 0.0
         if self._is_starting and not self._dials:
             return FIRST_MOVE_S * share if self._must_dial_leader() else FIRST_SPARE_S * (1 + 2 * share) / 3
         return min(LONGEST_SPREAD_S, SPREAD_S * (1 << min(self._dials, 8))) * (1 + 9 * share) / 10

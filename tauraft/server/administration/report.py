@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import math
 import os
+from collections import Counter
 from typing import Any, Final
 
 from tauraft.core import Member, Role
+from tauraft.fsm.codecs.codec import names_of
 from tauraft.limits import SECOND_NS
 from tauraft.server.administration import quota
 from tauraft.server.replica import (
@@ -70,6 +72,7 @@ def status(replica: Replica) -> dict[str, Any]:
         "failures_tolerated": failures_tolerated(replica),
         "backup_age_s": backup_age_s(replica),
         "old_versions_needed_by": old_versions_needed_by(replica),
+        "may_edit_plugins": may_edit_plugins(replica),
         "hold_off": _of_hold_off(replica),  # also among the warnings; ``facade.reminders`` logs it
         "stalled_voters": _stalled_voters(replica),
     }
@@ -96,6 +99,25 @@ def old_versions_needed_by(replica: Replica) -> dict[str, list[str]]:
         for name, active in versions_of(replica.machine).items()
         if any(fsm == name and (active == RETIRED or version < active) for fsm, version in installed)
     }
+
+
+def may_edit_plugins(replica: Replica) -> bool:
+    """Return whether every member has reported that no replay of its log would run a third-party handler."""
+    cleared = replica.health.cleared()
+    return all(SYSTEM in cleared.get(member, {}) for member in replica.raft.membership.all_members())
+
+
+def _of_kept_timers(replica: Replica) -> list[str]:
+    """Return a warning for each command whose timers wait for a leader that can read them (SAFETY 118)."""
+    counts, keys = Counter[str](), dict[str, str]()
+    for timer in replica.machine.kept_timers:
+        counts[command := "/".join(names_of(timer.payload))] += 1
+        keys.setdefault(command, timer.key)
+    return [
+        f"the leader's release cannot read {command}, so {count:,} overdue timer(s) with that command are kept, such as "
+        f"{keys[command]!r:.100}. They fire once a release that has the method and its parameters is deployed"
+        for command, count in counts.items()
+    ]
 
 
 def backup_age_s(replica: Replica) -> float | None:
@@ -182,6 +204,7 @@ def warnings(replica: Replica) -> list[str]:
         if row.suspended
     ]
     said += replica.machine.warnings
+    said += _of_kept_timers(replica)
     said.append(_of_hold_off(replica))
     said.append(start_obstacle(replica) or held_back(replica))
     said += _of_upgrades(replica)

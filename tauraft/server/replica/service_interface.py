@@ -152,6 +152,9 @@ class ServedReplica(Protocol):
     def awaits_upgrade(self, payload: bytes) -> bool:
         """Return whether an encoded message must wait, because it needs a plugin version that is on its way."""
 
+    def awaited_code(self, payload: bytes, *, needs_leader: bool) -> str:
+        """Say what an encoded message needs that only other members' releases have, or return "" if it can be served."""
+
     @property
     def paused_plugin(self) -> str:
         """The plugin that is being migrated, or an empty string."""

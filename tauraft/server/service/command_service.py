@@ -172,6 +172,8 @@ class CommandService:
         self._requests = Requests(
             replica, call, authority, self._sweep_soon, lambda: self.relay is not None and self.relay.is_holding
         )
+        if relay is not None:
+            self._commands.on_outdated = self._requests.on_outdated = relay.move_to_newer_leader
         self._dead_processes = DeadProcesses(
             replica,
             has_ended,

@@ -70,6 +70,7 @@ class PendingCommands:
     def __init__(self, replica: ServedReplica, clock: Callable[[], int], sweep_soon: Callable[[], object]) -> None:
         self.pending: dict[Key, _Pending] = {}
         self.tickets: dict[Key, _Pending] = {}
+        self.on_outdated: Callable[[ClientConnection], object] = lambda end: None  # called after ``PluginOutdated``
         self._replica, self._clock, self._sweep_soon = replica, clock, sweep_soon
         self._keys_of: dict[int, dict[Key, None]] = {}  # by session: its keys in ``pending`` and ``tickets``
         self._limit = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
@@ -175,8 +176,13 @@ class PendingCommands:
         return Swept(items, is_overdue, len(due) > SWEPT_AT_ONCE)
 
     def retry_all(self) -> list[Item]:
-        """Return the pending commands that do not wait for an upgrade. The caller must propose them again."""
-        due = [one for one in self.pending.values() if not self._replica.awaits_upgrade(one.item.payload)]
+        """Return the pending commands that do not wait for other code. The caller must propose them again."""
+        replica, due = self._replica, []
+        for one in self.pending.values():
+            if replica.awaited_code(one.item.payload, needs_leader=True):
+                one.next_try_ns = 0
+            elif not replica.awaits_upgrade(one.item.payload):
+                due.append(one)
         for pending in due:
             pending.is_proposed = True
             pending.tries += 1
@@ -213,6 +219,12 @@ class PendingCommands:
             pending.end.deliver(Gone(key[0]))
             return False
         if stored is StoredState.UNKNOWN:
+            if cause := self._replica.awaited_code(pending.item.payload, needs_leader=True):
+                self._drop(key)  # the client sends it again (SAFETY 118)
+                error = errors.PluginOutdated.of(cause, may_have_run=pending.is_proposed or pending.tries > 0)
+                pending.end.deliver(failure(0, *key, error=error))
+                self.on_outdated(pending.end)
+                return False
             if not self._replica.awaits_upgrade(pending.item.payload):
                 return True
             # The command waits outside the log, which must not need the plugin's new package yet (SAFETY 94).

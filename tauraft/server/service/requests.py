@@ -71,6 +71,7 @@ class Requests:
     ) -> None:
         self._replica, self._administer, self._authority, self._retry_soon = replica, administer, authority, retry_soon
         self._is_holding = is_holding
+        self.on_outdated: Callable[[ClientConnection], object] = lambda end: None  # called after ``PluginOutdated``
         self._shares = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
         self._waiting: list[_Waiting] = []
         self._unconfirmed: list[_Waiting] = []  # they got no read index, and wait for a leader or the next sweep
@@ -263,6 +264,12 @@ class Requests:
                 again, refuse = partial(self._serve, end, ask), partial(self.fail, end, ask.request)
                 self._paused.append(_Waiting(end, len(ask.payload), again, refuse))
                 self._retry_soon()
+                return
+            if type(error) is errors.InvalidCommand and (
+                cause := replica.awaited_code(ask.payload, needs_leader=False)
+            ):
+                self.fail(end, ask.request, errors.PluginOutdated.of(cause))
+                self.on_outdated(end)
                 return
             reply = Failed(ask.request, 0, 0, self._failure_of_query(error, is_own))
         may_lag = replica.time_reads != time_reads and not is_stale and not has_lagged

@@ -139,6 +139,9 @@ class MachineReplica:
     def version_standing(self, name: str) -> VersionStanding:
         return VersionStanding()
 
+    def awaited_code(self, payload: bytes, *, needs_leader: bool) -> str:
+        return ""
+
     def awaits_upgrade(self, payload: bytes) -> bool:
         return False
 

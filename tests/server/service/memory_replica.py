@@ -272,6 +272,9 @@ class MemoryReplica:
     def version_standing(self, name: str) -> VersionStanding:
         return VersionStanding()
 
+    def awaited_code(self, payload: bytes, *, needs_leader: bool) -> str:
+        return ""
+
     def awaits_upgrade(self, payload: bytes) -> bool:
         return False
 

@@ -161,6 +161,22 @@ def test_a_connector_waits_for_a_missing_plugin_or_raises_as_configured(waits: b
         assert isinstance(only(told.value), errors.PluginMissing)
 
 
+def test_a_connector_that_waits_for_plugins_uses_a_node_that_lacks_one_but_answers() -> None:
+    async def story() -> None:
+        made = World(None)
+        made.connector._start_error = lambda: errors.PluginMissing("its snapshot has acme.turns version 2")
+        made.connector._waits_for_plugins = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(made.replica.run)
+            nursery.start_soon(made.service.run)
+            nursery.start_soon(made.connector.run)
+            with trio.fail_after(60):
+                await attached(made)
+            nursery.cancel_scope.cancel()
+
+    run_on_virtual_clock(story)
+
+
 def test_a_client_of_a_forming_node_gets_the_reason_and_is_disconnected() -> None:
     sent: list[bytes] = []
     node = SimpleNamespace(is_holder=True)

@@ -29,6 +29,8 @@ async def transfer_leadership(replica: Replica, to: str | None, avoid: Collectio
     raft = replica.raft
     target = _target(replica, to, avoid)
     failed: set[Member] = set()
+    # The successor must not hand back just because its plugins are older (SAFETY 118).
+    replica.newest_leader.note_request(is_named=to is not None, stays=target == replica.me)
     with trio.move_on_after(TIMEOUT_S):
         for _ in range(MAX_ATTEMPTS):
             if target == replica.me or not raft.is_leader or target not in raft.membership.voters:
@@ -40,6 +42,8 @@ async def transfer_leadership(replica: Replica, to: str | None, avoid: Collectio
                 failed.add(target)
                 target = _target(replica, None, avoid, failed)
         await poll_until(replica, lambda: raft.leader is not None, TIMEOUT_S)
+    if raft.is_leader and target != replica.me:
+        replica.newest_leader.forget_request()
     return _successor(replica, replica.me.peer_id, None if to is None else target.peer_id)
 
 
@@ -109,7 +113,7 @@ def _target(replica: Replica, name: str | None, avoid: Collection[Member], faile
         why = "; ".join(f"{name_of(replica, member)} {health[member].describe()}" for member in candidates)
         raise Refused("no-successor", f"leadership was not transferred: {why}", retry_after=1.0)
 
-    def fitness(member: Member) -> tuple[bool, ...]:
+    def fitness(member: Member) -> tuple[bool, bool, bool, bool, bool, tuple[int, ...]]:
         is_healthy = health[member].state is HealthState.HEALTHY
         return (
             member not in failed,
@@ -117,6 +121,7 @@ def _target(replica: Replica, name: str | None, avoid: Collection[Member], faile
             member not in avoid,
             health[member].is_ready,
             is_healthy,
+            replica.releases.ranks_of(member),
         )
 
     return max(able, key=lambda member: (fitness(member), progress[member].match))

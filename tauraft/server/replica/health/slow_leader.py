@@ -51,12 +51,14 @@ class Voter:
         is_ready: It has stored and applied the log, and has every active plugin.
         was_slow_leader: Within the last ``QUARANTINE_NS``, it was the leader while its disk was much slower than
             another voter's.
+        ranks: How new its releases of the plugins are (``Releases.ranks_of``).
     """
 
     member: Member
     sync_ns: int = 0
     is_ready: bool = False
     was_slow_leader: bool = False
+    ranks: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +123,9 @@ class SlowLeaderPolicy:
             return Decision(obstacle=ALL_WERE_SLOW)
         if now_ns < self._retry_at_ns:
             return Decision(obstacle=TRANSFER_FAILED)
-        successor = min(successors, key=lambda voter: (self._attempts[voter.member], voter.sync_ns)).member
+        successor = min(
+            successors, key=lambda voter: (self._attempts[voter.member], [-rank for rank in voter.ranks], voter.sync_ns)
+        ).member
         self._retry_at_ns = now_ns + min(RETRY_NS << self._attempts.total(), MAX_RETRY_NS)
         self._attempts[successor] += 1
         return Decision(successor)
@@ -179,5 +183,6 @@ class Handover:
                 voters.append(Voter(member))
             else:
                 is_ready = members[member].is_ready and replica.upkeep.runs_all(member)
-                voters.append(Voter(member, found[0].health.sync_ns, is_ready, found[0].was_slow_leader))
+                ranks = replica.releases.ranks_of(member)
+                voters.append(Voter(member, found[0].health.sync_ns, is_ready, found[0].was_slow_leader, ranks))
         return voters

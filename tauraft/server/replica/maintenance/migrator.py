@@ -79,5 +79,7 @@ class Migrator:
         rehearse = partial(machine.conversion.rehearse, machine.applied_index + 1, self._raft.term, replica.peer_id)
         replica.applying.run_long(rehearse)
         if not machine.conversion.objection:
-            command = Activate(machine.paused, row.version, row.digest, row.package, row.trial)
+            command = Activate(
+                machine.paused, row.version, row.digest, row.package, row.trial, machine.conversion.rehearsed
+            )
             self._proposed = self._raft.term, replica.proposer.propose_alone(command)

@@ -7,6 +7,8 @@ docs/internals/relaying.md.
 To switch a client to the other member or back, this module closes the client's connection. The client reconnects to
 this node and resends its unanswered requests, so each connection keeps one route for its whole life. Only requests from
 this host are relayed, so a request is never relayed twice.
+
+A single process is also relayed, to the leader, if it calls a plugin's method that this member lacks (SAFETY 118).
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from tauraft.server.service.relay.link import RelayedLink
 from tauraft.server.service.relay.route import RelayRoute
 from tauraft.server.service.requests import asked_by
 from tauraft.transport.transport import MessageStream, Transport
+from tauraft.util.recent_map import RecentMap
 
 # Requests wait this many election timeouts for a relay target before they are refused. If this member was the leader,
 # that is long enough for the other members to elect a new one.
@@ -75,6 +78,7 @@ class Relay:
         self._held_bytes = 0
         self._unopened: dict[ClientConnection, Open] = {}
         self._has_closed_dead_sessions = False
+        self._newer_processes: dict[str, None] = RecentMap()  # by presence id; they have code that this member lacks
 
     @property
     def may_serve(self) -> bool:
@@ -99,12 +103,28 @@ class Relay:
 
         ``start`` is a function that starts a background task.
         """
+        through = self.route.through or (self._newer_leader() if end.presence in self._newer_processes else "")
+        if through and self._is_own(end):
+            link = self.links[end] = RelayedLink(end, self._replica, partial(self._connect, through))
+            self.is_engaged = True
+            start(link.run)
+
+    def _is_own(self, end: ClientConnection) -> bool:
         # Relay only clients that already have this node's identity. The other member sees every relayed client as this
         # node, so any other client would gain its rights.
-        is_own = end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
-        if is_own and self.route.through:
-            link = self.links[end] = RelayedLink(end, self._replica, partial(self._connect, self.route.through))
-            start(link.run)
+        return end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
+
+    def move_to_newer_leader(self, end: ClientConnection) -> None:
+        """Reconnect a process on this host to the leader, if that has newer code. Call this when its call lacks code."""
+        # This node's hooks cannot authorize a message that it cannot decode.
+        may_move = self._authority is None and not end.is_closed and end not in self.links and not end.calls
+        if may_move and end.presence and self._is_own(end) and self._newer_leader():
+            self._newer_processes[end.presence] = None
+            end.turn_away("the leader has plugin code that this member lacks; reconnect now")
+
+    def _newer_leader(self) -> str:
+        replica, leader = self._replica, self._replica.raft.leader
+        return leader.peer_id if leader is not None and replica.releases.is_newer(leader, replica.me) else ""
 
     def takes(self, end: ClientConnection, message: ToReplica) -> bool:
         """Relay, queue or refuse a message from a client on this host.
@@ -137,6 +157,8 @@ class Relay:
         if link is not None:
             link.close()
             self.route.suspect()  # the client's process, or the relay target, may have died
+            if not self.route.through:
+                self._host.relay_ended()
 
     def dead_sessions_are_closed(self) -> None:
         """Allow new sessions to open, now that the sessions of this host's dead processes have been closed."""
@@ -281,7 +303,7 @@ class Relay:
     def _stop_holding(self) -> None:
         missing = self._replica.missing_plugin
         held, self._held, self._held_bytes, self._hold_until_s = self._held, [], 0, None
-        self.is_engaged = bool(self.route.through) or missing is not None
+        self.is_engaged = bool(self.route.through or self.links) or missing is not None
         if missing is not None and not self.route.through:
             self._host.disconnect_host_clients(str(missing))
         elif held:

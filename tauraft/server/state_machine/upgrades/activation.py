@@ -160,8 +160,11 @@ class Activation:
             self._tables.consist_of([table for table in self._tables if id(table) not in dropped])
             self.on_dropped(successor.staged)
 
-    def switch(self, command: Activate) -> None:
-        """Activate the version in this entry, or record why that failed."""
+    def switch(self, command: Activate, on_upgraded: Callable[[], object] = lambda: None) -> None:
+        """Activate the version in this entry, or record why that failed.
+
+        ``on_upgraded`` is called after a successful ``upgrade``, while its transaction is open.
+        """
         runner = self._runner
         name = command.fsm_name
         active, old = self._system.manifest.get(name), runner.fsms.get(name)
@@ -175,6 +178,7 @@ class Activation:
             is_named = runner.level < levels.IGNORES_ERROR_TEXTS
             self.note_failed(command, type(error).__name__ if is_named else failure_of(error, RAISED))
             return
+        on_upgraded()
         self._tables.writer = SYSTEM
         digest = required_digest(name, command.digest, runner.level)
         self._system.manifest[name] = ActiveVersion(command.version, digest, command.package)

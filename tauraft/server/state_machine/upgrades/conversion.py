@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from tauraft.fsm.tables import MODULUS
+from tauraft.fsm.tables import ABSENT, MODULUS, row_hash
 from tauraft.protocol.system import AbandonUpgrade, Activate, BeginMigration, ContinueMigration
 from tauraft.server.state_machine.effects.indexing import local_bytes
 from tauraft.server.state_machine.runner import Runner
@@ -23,7 +23,7 @@ from tauraft.server.state_machine.upgrades.activation import (
     Activation,
     failure_of,
 )
-from tauraft.server.state_machine.upgrades.plugin_schemas import required_digest
+from tauraft.server.state_machine.upgrades.plugin_schemas import is_editable, required_digest
 from tauraft.server.state_machine.upgrades.successor import Successor
 
 
@@ -35,6 +35,8 @@ class Conversion:
         self._runner, self._activation = runner, activation
         self._system, self._tables = runner.system, runner.tables
         self._objection = 0, ""  # the number of the trial, and a value for ``Trial.failure``
+        self.rehearsed = b""  # the value for ``Activate.rehearsed`` after this replica's last rehearsal
+        self._rehearsed_at = 0, 0  # the index and the term of that entry
 
     @property
     def row(self) -> Migration | None:
@@ -125,6 +127,8 @@ class Conversion:
             runner.revision += 1
             error = self._activation.upgrade(runner.paused, row.version, is_rehearsal=True)
             after_bytes = tables.size_bytes() + tables.growth().size_bytes
+            self.rehearsed = self._hash_of_switch() if is_editable(runner.paused, runner.level) else b""
+        self._rehearsed_at = index, term
         after_bytes += local_bytes([successor.new]) - old_index_bytes
         runner.handlers.clear()
         # The tables stay even after a failure, because the next leader may succeed before it hears the objection.
@@ -137,17 +141,33 @@ class Conversion:
         elif after_bytes > max(before_bytes, runner.quota_bytes):  # SAFETY 95
             self._objection = row.trial, NO_SPACE
 
-    def finish(self, command: Activate) -> None:
+    def _hash_of_switch(self) -> bytes:
+        """Hash the paused plugin's new rows, all that ``upgrade`` has just written, and the revision."""
+        tables = self._tables
+        tables.fold(tables.stale_rows)
+        total = self._runner.revision + sum(table.digest for table in tables if table.owner == self._runner.paused)
+        for name, key, old, new in tables.uncommitted():
+            if (table := tables.find(name)) is not None and table.differs(old, new):
+                row = b"" if new is ABSENT else table.row_codec.encode_accepted(new)
+                total += row_hash(name, table.key_codec.encode_accepted(key), row)
+        return (total % MODULUS).to_bytes(16)
+
+    def finish(self, command: Activate) -> bool:
+        """Switch to the new version. Return False if this replica's migration differs from the leader's (SAFETY 117)."""
         if self.row is None:
-            return  # A recovery has given the migration up.
+            return True  # A recovery has given the migration up.
+        context, hashes = self._runner.context, []
+        # The leader is not held to its own rehearsal, because the others must be able to fetch some member's state.
+        is_checked = bool(command.rehearsed) and (context.index, context.term) != self._rehearsed_at
         if self.lacks_rows:
             # The plugin's code has failed on this replica alone. The next checkpoint gets its state replaced.
             self._runner.revision += 1
             self._activation.note_failed(command, NOT_MIGRATED)
         else:
-            self._activation.switch(command)
+            self._activation.switch(command, lambda: hashes.append(self._hash_of_switch() if is_checked else b""))
         # Nothing is staged any more, so this only begins the catch-up.
         self._activation.abandon_migration(command.fsm_name)
+        return not is_checked or hashes == [command.rehearsed]
 
     def abandon(self, command: AbandonUpgrade) -> None:
         runner, trials, name = self._runner, self._system.trials, command.fsm_name

@@ -476,6 +476,7 @@ def upkeep(world: World) -> None:
         system.Resume(counters.COUNTERS),
         system.ProlongHoldOff(2),
         system.ShortenHoldOff(1),
+        system.RetryTimers(),
     ):
         world.own(command)
 

@@ -1,0 +1,67 @@
+"""Keeps a due timer whose command only another release of its plugin can read, until such a release leads (SAFETY 118).
+
+A kept timer stays in the table of timers, so its plugin can still cancel or replace it. Its deadline is moved to a range
+just before the end of time. The command ``RetryTimers`` makes those timers due that the leader can read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from tauraft.errors import InvalidCommand
+from tauraft.fsm.codecs.codec import names_of
+from tauraft.server.state_machine.runner import Runner
+from tauraft.server.state_machine.tables import TimerRow
+from tauraft.server.state_machine.timers import END
+from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
+
+KEPT_NS: Final = END - (1 << 32)  # This leaves space for ``Timers.schedule`` to spread equal deadlines.
+MAX_RETRIED: Final = 5_000  # by one command
+
+
+class KeptTimers:
+    """Its results depend on this process's code, so only a leader that prepares an entry may change the state with it."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner, self._system = runner, runner.system
+
+    def __iter__(self) -> Iterator[TimerRow]:
+        return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (END, 0)))
+
+    def keep_if_unreadable(self, timer: TimerRow) -> bool:
+        """Keep a timer that has just become due if it needs other code, and return whether it does."""
+        if not is_editable(timer.fsm, self._runner.level) or not self._needs_other_code(timer.payload):
+            return False
+        self._schedule(timer, KEPT_NS)
+        return True
+
+    def readable(self) -> Iterator[TimerRow]:
+        return (timer for timer in self if not self._needs_other_code(timer.payload))
+
+    def retry(self) -> None:
+        """Make the kept timers due that this process can read, in their original order."""
+        for timer in list(islice(self.readable(), MAX_RETRIED)):
+            self._schedule(timer, self._runner.now_ns)
+
+    def _schedule(self, timer: TimerRow, at_ns: int) -> None:
+        runner = self._runner
+        runner.in_own_scope(partial(runner.timers.schedule, timer.fsm, timer.key, at_ns, timer.payload, False))
+
+    def _needs_other_code(self, payload: bytes) -> bool:
+        runner = self._runner
+        try:
+            name, tag = names_of(payload)
+        except ValueError:
+            return False  # a faulty plugin has put other bytes into a transaction
+        try:
+            message = runner.registry.decode(payload)
+        except InvalidCommand:
+            message = None
+        fsm, stored = runner.fsms.get(name), self._system.schemas.get(name)
+        if message is None or (fsm is not None and tag not in fsm.tags):
+            # An upgrade begins a new stored schema, so a command that the new version has dropped is not in it.
+            return is_editable(name, runner.level) and stored is not None and has_message(stored.schema, tag)
+        return any(self._needs_other_code(part) for field in message.encoded_parts for part in getattr(message, field))

@@ -1,0 +1,80 @@
+"""Tests which edits of a plugin a member accepts. Covers: SAFETY 117."""
+
+import pytest
+
+from tauraft.fsm.packing import unpack_bytes
+from tauraft.server.administration import report
+from tauraft.server.state_machine import levels
+from tauraft.testing.rolling_upgrade import UpgradeFailed
+from tests.simulator.rollout.releases import NAME, deploy, release, start
+
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0)]
+
+
+async def test_a_new_cluster_replays_its_whole_log_with_edited_declarations(world):
+    await start(world, "refund")
+    async with world.client() as client:
+        await client.submit(release().order("a"))
+    for node in world.nodes:
+        await node.kill()
+    await start(world, "discount", "note")
+    assert world.leader.replica.raft.log.first_index <= 2
+    async with world.client() as client:
+        assert await client.submit(release("discount").discount("a")) == 90
+
+
+async def test_below_level_8_an_edit_is_refused_until_tauraft_is_upgraded(world):
+    for node in world.nodes:
+        node.newest_level = levels.LOGS_EFFECTS - 1
+    *_, last = await start(world)
+    assert not report.status(last.replica)["may_edit_plugins"]
+    last.newest_level = levels.NEWEST
+    with pytest.raises(UpgradeFailed, match=r"the command discount was added.*finish upgrading tauraft first"):
+        await deploy(last, "discount")
+    for node in (last, *(one for one in world.nodes if one is not last)):
+        node.newest_level = levels.NEWEST
+        await deploy(node)
+    await world.wait_until(lambda: report.status(last.replica)["may_edit_plugins"])
+    await deploy(last, "discount")
+
+
+@pytest.mark.parametrize(
+    ("edit", "reason"),
+    [
+        ("other default", r"the default of command order.price was 100 and is now 200.*give the method a new name"),
+        ("other answer", r"command order's answer was int and is now str.*give the method a new name"),
+    ],
+)
+async def test_an_edit_that_would_misread_calls_or_answers_is_refused(world, edit, reason):
+    *_, last = await start(world)
+    with pytest.raises(UpgradeFailed, match=reason):
+        await deploy(last, edit)
+
+
+async def test_a_second_canary_cannot_give_a_new_field_another_meaning(world):
+    _, first, second = await start(world)
+    await deploy(first, "note")
+    await deploy(first)
+    with pytest.raises(UpgradeFailed, match="field 2 of table orders was 'note' and is now 'weight'"):
+        await deploy(second, "weight")
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_an_overdue_timer_waits_until_the_cluster_has_accepted_the_new_declarations(world):
+    (node,) = await start(world)
+    async with world.client() as client:
+        await client.submit(release().remind_later("a"))
+    await node.kill()
+    node.plugins, stored = [release("discount")], []
+    node.start()
+    await world.wait_until(lambda: node.is_up)
+    replica = node.replica
+    replica.upkeep._due_descriptions = list  # The periodic check may always come too late.
+    replica.machine.on_changes.append(
+        lambda frames: (
+            replica.machine._fsms[NAME].reminded
+            and stored.append(unpack_bytes(replica.machine.system.schemas[NAME].schema))
+        )
+    )
+    await world.wait_until(lambda: bool(stored), 60)
+    assert "command discount" in stored[0]
