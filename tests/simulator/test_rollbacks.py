@@ -13,6 +13,7 @@ from tauraft.protocol.system import Transaction
 from tauraft.server.replica import HealthState, ObservedHealth
 from tauraft.server.replica.maintenance import migrator
 from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.state_machine import levels
 from tauraft.testing import SimulatedCluster, UpgradeFailed
 
 NAME, ROWS = "test.sums", 8
@@ -49,6 +50,10 @@ class First(FSM, name=NAME):
 
 class Second(First, version=2):
     by_sum: Index[int, int, int] = Index("sums", lambda total: total)
+
+    @migrates(First, "sums")
+    def copy(self, key, total, context):
+        return key, total
 
     @applies
     def greet(self, context: Context) -> int:
@@ -231,6 +236,19 @@ def test_a_rollback_abandons_the_migration_and_the_upgrade_can_follow(cluster, h
     check_rollback(cluster)
     cluster.upgrade([First, Second])
     assert cluster.client().query(Second.indexed()) == ROWS
+
+
+def test_a_migration_that_the_rise_to_level_8_interrupts_begins_again(monkeypatch):
+    monkeypatch.setattr(levels, "NEWEST", levels.LOGS_EFFECTS - 1)
+    with filled(1) as cluster:
+        install(cluster, First, Second)
+        wait_for(cluster, is_migrating)
+        cluster.world.nodes[0].newest_level = levels.LOGS_EFFECTS
+        cluster.restart(0)
+        wait_for(cluster, lambda machine: machine.level == levels.LOGS_EFFECTS)
+        assert cluster.active_version(NAME) == 1
+        wait_for(cluster, is_upgraded)
+        assert cluster.client().query(Second.indexed()) == ROWS
 
 
 @pytest.mark.parametrize("fsm", [FailsAtARow, FailsAtTheSwitch])
