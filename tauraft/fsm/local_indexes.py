@@ -84,6 +84,8 @@ class LocalIndex:
         """
         entry = self._entry_or_fault(key, row) if key in self.faults else self._entry(key, row)
         if isinstance(entry, tuple) and entry[0] != self._entry_of.get(key):
+            if self._index.is_unique and key not in self.faults:
+                self.complete_entries()  # a row that the index lacks may have the same value
             self._check_new(entry, others=0)
         return entry
 

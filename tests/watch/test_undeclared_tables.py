@@ -5,6 +5,7 @@ import trio
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import FSM
+from tauraft.server.administration.report import warnings
 from tests.simulator.helpers import started
 from tests.watch.board import BOARD, Board, Pin
 from tests.watch.roamer import Roamer
@@ -38,6 +39,7 @@ async def test_old_code_serves_the_whole_table_and_single_keys_but_refuses_a_ran
         await trio.sleep(1)
         for watched in (*watches, late):
             watched.read()
+    assert any("lacks the table notes, and keeps its 2 rows" in text for text in warnings(old.replica))
     texts = [[change.new.text for frame in watched.seen for change in frame.changes] for watched in watches]
     assert texts == [["AA", "B"], ["B"]]
     assert [(key, note.text) for key, note in late.seen[0].rows] == [("aa", "AA"), ("b", "B")]

@@ -53,15 +53,10 @@ def use_table(fsm: FSM, name: str, table: Table[Any, Any]) -> None:
     own_tables(fsm)[name] = vars(fsm)[name] = table
 
 
-def every_index(fsm: FSM) -> dict[str, IndexWriter | LocalIndex]:
+def own_indexes(fsm: FSM) -> dict[str, IndexWriter | LocalIndex]:
     """Return the indexes of a state machine by their names, in the order of their declaration."""
     indexes: dict[str, IndexWriter | LocalIndex] = vars(fsm).get(_INDEXES, {})
     return indexes
-
-
-def own_indexes(fsm: FSM) -> dict[str, IndexWriter]:
-    """Return the stored indexes of a state machine, whose entries are part of the replicated state."""
-    return {name: one for name, one in every_index(fsm).items() if isinstance(one, IndexWriter)}
 
 
 def use_index(fsm: FSM, writer: IndexWriter | LocalIndex) -> None:
@@ -73,7 +68,7 @@ def use_index(fsm: FSM, writer: IndexWriter | LocalIndex) -> None:
 def attach_indexes(fsm: FSM) -> None:
     """Make each table of ``fsm`` maintain the indexes of this version, in place of those of any other."""
     for table in own_tables(fsm).values():
-        writers = [writer for writer in every_index(fsm).values() if writer.table is table]
+        writers = [writer for writer in own_indexes(fsm).values() if writer.table is table]
         stored = [writer for writer in writers if isinstance(writer, IndexWriter)]
         table.indexes = TableIndexes(stored) if stored else None
         table.local_indexes = tuple([writer for writer in writers if not isinstance(writer, IndexWriter)])
@@ -81,7 +76,7 @@ def attach_indexes(fsm: FSM) -> None:
 
 def all_tables(fsm: FSM) -> list[Table[Any, Any]]:
     """Return the tables of a state machine, followed by the hidden tables with the entries of its stored indexes."""
-    return [*fsm.tables(), *(writer.entries for writer in own_indexes(fsm).values())]
+    return [*fsm.tables(), *(one.entries for one in own_indexes(fsm).values() if isinstance(one, IndexWriter))]
 
 
 def watch_assignments(fsm: FSM) -> None:
@@ -110,7 +105,7 @@ def check_assignment(fsm: FSM, name: str, value: Any) -> None:
             f"{kind.__name__}.{name} is a table and cannot be replaced or deleted; change its rows instead, for example "
             f"with self.{name}.clear() or self.{name}.update(...)"
         )
-    if name in every_index(fsm):
+    if name in own_indexes(fsm):
         raise AttributeError(f"{kind.__name__}.{name} is an index and cannot be replaced or deleted")
     if table is None and (guard := vars(fsm).get(_GUARD)) is not None:
         guard.check_assignment(fsm, name)

@@ -204,6 +204,7 @@ def warnings(replica: Replica) -> list[str]:
         if row.suspended
     ]
     said += replica.machine.warnings
+    said += replica.machine.code_warnings()
     said += _of_kept_timers(replica)
     said.append(_of_hold_off(replica))
     said.append(start_obstacle(replica) or held_back(replica))

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.declarations.attributes import attach_indexes, declared_indexes, every_index, use_index
+from tauraft.fsm.declarations.attributes import attach_indexes, declared_indexes, own_indexes, use_index
 from tauraft.fsm.local_indexes import LocalIndex
 from tauraft.fsm.schema import Scalar, walk
 from tauraft.fsm.tables import LoadedRows
@@ -29,8 +29,8 @@ DRIFT_DIVISOR: Final = 256
 
 def with_indexes_of_level(fsm: FSM, level: int) -> FSM:
     """Give a state machine empty local indexes if it has them at this cluster level, and return it."""
-    if is_editable(fsm.fsm_name, level) and every_index(fsm):
-        for name in every_index(fsm):
+    if is_editable(fsm.fsm_name, level) and own_indexes(fsm):
+        for name in own_indexes(fsm):
             use_index(fsm, _empty_index(fsm, name))
         attach_indexes(fsm)
     return fsm
@@ -38,7 +38,7 @@ def with_indexes_of_level(fsm: FSM, level: int) -> FSM:
 
 def local_indexes(fsms: Iterable[FSM]) -> list[LocalIndex]:
     """Return the local indexes of ``fsms``. An index that two versions of a plugin share is listed once."""
-    found = (index for fsm in fsms for index in every_index(fsm).values() if isinstance(index, LocalIndex))
+    found = (index for fsm in fsms for index in own_indexes(fsm).values() if isinstance(index, LocalIndex))
     return list(dict.fromkeys(found))
 
 
@@ -77,7 +77,7 @@ def log_index_sizes(runner: Runner, third_party: Iterable[FSM]) -> None:
     logged = runner.system.index_sizes
     for fsm in third_party:
         size_bytes = 0
-        for index in every_index(fsm).values():
+        for index in own_indexes(fsm).values():
             size_bytes += index.entries.size_bytes
         before_bytes = logged.rows.get(fsm.fsm_name, 0)
         if before_bytes and not size_bytes:
@@ -91,7 +91,7 @@ def index_warnings(fsms: Iterable[FSM]) -> Iterator[str]:
 
 
 def _empty_index(fsm: FSM, name: str) -> LocalIndex:
-    index, table = declared_indexes(fsm)[name], every_index(fsm)[name].table
+    index, table = declared_indexes(fsm)[name], own_indexes(fsm)[name].table
     function = index.declared._value_of
     schemas = table.key_codec.schema, table.row_codec.schema, index.value_schema
     if any(isinstance(node, Scalar) and node.name == "Decimal" for one in schemas for _, node in walk(one, "")):

@@ -21,7 +21,7 @@ from tauraft.fsm.declarations.attributes import (
     all_tables,
     attach_indexes,
     declared_indexes,
-    every_index,
+    own_indexes,
     own_tables,
     use_index,
     use_table,
@@ -87,7 +87,7 @@ class Successor:
         # From level 5 on, the key 0 has the number of processed rows. Snapshots store it with the other staged tables.
         self.position: Table[int, int] = Table(old.fsm_name, "processed rows", int, int)
         self.staged.append(self.position)
-        self._indexes = {id(writer.entries) for writer in every_index(new).values()}
+        self._indexes = {id(writer.entries) for writer in own_indexes(new).values()}
         for table in self.staged:
             table.stage()
 
@@ -99,9 +99,9 @@ class Successor:
             if table is not own_tables(old).get(index.table):
                 continue  # the table is staged, so writing its rows fills the index
             if declared_indexes(old).get(name) == index:
-                use_index(new, every_index(old)[name])
+                use_index(new, own_indexes(old)[name])
             else:
-                writer = every_index(new)[name].for_table(table)
+                writer = own_indexes(new)[name].for_table(table)
                 use_index(new, writer)
                 if isinstance(writer, LocalIndex):
                     self._unbuilt.append(writer)

@@ -4,6 +4,7 @@ import decimal
 import itertools
 import sys
 from decimal import Decimal
+from typing import Literal
 
 import pytest
 
@@ -11,7 +12,6 @@ from tauraft.errors import CommandFailed, QuotaExceeded, Refused
 from tauraft.fsm import Index, Table
 from tauraft.protocol.system import Activate, Retire, SetQuota
 from tauraft.server.state_machine import Item, Registry, levels
-from tauraft.server.state_machine.effects.indexing import index_warnings
 from tests.primitives.harness import Harness
 from tests.server.state_machine.effects.mixed_code import ACTS, NAME, Act, Club, Members, club, restarted, snapshot_rows
 from tests.server.state_machine.upgrades import desks
@@ -126,7 +126,7 @@ def test_lookups_fail_while_a_row_cannot_be_indexed(fault, source):
     for look_up in (index.first, index.last, index.__len__, lambda: "a" in index, lambda: index.count("a")):
         with pytest.raises(Refused, match=f"by_email cannot be used, because it lacks the row 2 and 1 more of {NAME}/"):
             look_up()
-    assert len(list(index_warnings(members.machine.active_fsms()))) == 1
+    assert len(members.machine.code_warnings()) == 1
     with pytest.raises(CommandFailed):
         write(members, {4: "bad"})
     write(members, {2: "bad again"})
@@ -136,7 +136,7 @@ def test_lookups_fail_while_a_row_cannot_be_indexed(fault, source):
     with pytest.raises(Refused, match="lacks the row 3 of"):
         index.first()
     write(members, {3: "a"})
-    assert (found(members.machine, "a"), list(index_warnings(members.machine.active_fsms()))) == ([1, 3], [])
+    assert (found(members.machine, "a"), members.machine.code_warnings()) == ([1, 3], [])
 
 
 def test_a_row_loses_its_entry_even_if_the_function_now_gives_another_value():
@@ -158,6 +158,24 @@ def test_a_new_unique_index_refuses_only_writes_that_add_a_duplicate():
         with pytest.raises(Refused, match="another row of emails has the value 'a'"):
             write(members, {key: "a"})
     write(members, {2: "c"})
+
+
+def test_a_row_that_cannot_be_decoded_stops_lookups_and_new_unique_values_until_it_is_deleted():
+    class Newer(Club):
+        plans: Table[int, Literal["free", "paid", "gold"]]
+
+    class Older(Club):
+        plans: Table[int, Literal["free", "paid"]]
+        by_plan: Index[str, int, Literal["free", "paid"]] = Index("plans", str, unique=True)
+
+    members = Members(Newer, Older)
+    members.act(lambda fsm: fsm.plans.update({1: "free", 2: "gold"}))
+    members.swap()
+    for action in (lambda fsm: fsm.by_plan.get("free"), lambda fsm: fsm.plans.update({3: "paid"})):
+        with pytest.raises(Refused, match=r"lacks the row 2 .* cannot read it"):
+            members.act(action)
+    members.act(lambda fsm: (fsm.plans.__delitem__(2), fsm.plans.update({3: "paid"})))
+    assert list(club(members.machine).by_plan.range()) == [(1, "free"), (3, "paid")]
 
 
 def test_a_follower_indexes_decimals_with_the_standard_context():

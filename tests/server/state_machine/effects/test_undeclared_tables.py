@@ -9,7 +9,6 @@ from tauraft.fsm.packing import pack_bytes
 from tauraft.fsm.tables.loading import load_rows
 from tauraft.fsm.tables.sizes import row_size, rows_size
 from tauraft.protocol.system import Activate, Retire
-from tauraft.server.state_machine.effects.undeclared_tables import table_warnings
 from tests.server.state_machine.effects.mixed_code import NAME, Club, Members, Note, WithNotes, club, restarted
 from tests.server.state_machine.upgrades.desks import trial_error
 
@@ -58,10 +57,10 @@ def test_the_size_of_many_rows_is_the_sum_of_their_sizes(last):
 
 
 def test_the_warning_says_how_to_delete_the_rows(members):
-    (warning,) = table_warnings(members.follower.active_fsms(), members.follower.tables)
+    (warning,) = members.follower.code_warnings()
     assert "keeps its 100 rows" in warning
     assert "drops=('notes',) in a new version 2" in warning
-    assert not list(table_warnings(members.machine.active_fsms(), members.machine.tables))
+    assert not members.machine.code_warnings()
 
 
 def test_retiring_the_plugin_deletes_the_rows(members):

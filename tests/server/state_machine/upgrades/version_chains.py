@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Command, Index, Table, applies, migrates
-from tauraft.fsm.declarations.attributes import every_index, own_tables
+from tauraft.fsm.declarations.attributes import own_indexes, own_tables
 
 NAME = "test.chain"
 NUMBERS = 16  # writes use the numbers below this; a merge moves rows to higher ones
@@ -210,11 +210,11 @@ class Model:
         found = {name: {key: tuple(vars(row).values()) for key, row in table.items()} for name, table in tables.items()}
         # A subclass inherits the declaration of a table that an earlier version has dropped, but none of its rows.
         assert {name: rows for name, rows in found.items() if rows or name in expected} == expected, version
-        assert every_index(fsm).keys() == version.indexes.keys(), version
+        assert own_indexes(fsm).keys() == version.indexes.keys(), version
         for name, (table, kind) in version.indexes.items():
             values = {key: INDEX_VALUES[kind](*row[:2]) for key, row in expected[table].items()}
             rebuilt = sorted((value, key) for key, value in values.items() if value is not None)
-            assert list(every_index(fsm)[name].entries) == rebuilt, (name, version)
+            assert list(own_indexes(fsm)[name].entries) == rebuilt, (name, version)
             looked_up = [(key, tuple(vars(row).values())) for key, row in getattr(fsm, name).range()]
             assert looked_up == [(key, expected[table][key]) for _, key in rebuilt], (name, version)
 

@@ -17,7 +17,7 @@ import trio
 
 from tauraft import errors
 from tauraft.fsm import FSM
-from tauraft.fsm.declarations.attributes import declared_indexes, every_index
+from tauraft.fsm.declarations.attributes import declared_indexes, own_indexes
 from tauraft.limits import SECOND_NS
 from tauraft.server.state_machine import Machine
 from tauraft.simulator.world import SimulatedClient
@@ -193,7 +193,7 @@ def check_indexes(fsm: FSM) -> None:
     for name, index in declared_indexes(fsm).items():
         values = {key: index.declared._value_of(key, row) for key, row in getattr(fsm, index.table).items()}
         rebuilt = sorted((value, key) for key, value in values.items() if value is not None)
-        if (stored := list(every_index(fsm)[name].entries)) != rebuilt:
+        if (stored := list(own_indexes(fsm)[name].entries)) != rebuilt:
             raise AssertionError(f"the index {name} has the entries {stored}, but its table gives {rebuilt}")
         if index.is_unique and len(dict(rebuilt)) < len(rebuilt):
             raise AssertionError(f"the unique index {name} has a value twice: {rebuilt}")
