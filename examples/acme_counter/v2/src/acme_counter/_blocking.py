@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from acme_counter.messages import COUNTS, Add, Additions, Get
-from tauraft.handle import Frame, State, Submitter, Watch, check_name
+from tauraft.handle import Submitter, Watch, Frame, State, check_name
 
 
 class AcmeCounter:
