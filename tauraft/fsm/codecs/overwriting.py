@@ -15,7 +15,7 @@ from tauraft.fsm.codecs.codec import canonical_order
 from tauraft.fsm.codecs.record_codec import REQUIRED, packed_default
 from tauraft.fsm.codecs.tolerant import tolerant_codec
 from tauraft.fsm.codecs.unions import member_finder, stored_forms
-from tauraft.fsm.codecs.unknown_fields import Carrier, unknown_fields
+from tauraft.fsm.codecs.unknown_fields import unknown_fields
 from tauraft.fsm.codecs.value_codec import ValueCodec
 from tauraft.fsm.packing import pack_bytes
 from tauraft.fsm.schema import Custom, FixedTuple, Map, Record, Repeated, Schema, Union
@@ -96,8 +96,8 @@ def _record_over(schema: Record, value: Any, old: list[Any]) -> list[Any]:
         pack_over(field.schema, getattr(value, field.name), old[place] if place < len(old) else None)
         for place, field in enumerate(schema.fields)
     ]
-    unknown = unknown_fields(value) if isinstance(value, Carrier) else old[len(packed) :]
-    if unknown:
+    own = unknown_fields(value)
+    if unknown := old[len(packed) :] if own is None else own:
         return [*packed, *unknown]
     for field in reversed(schema.fields):
         default = packed_default(field, _codec(field.schema))

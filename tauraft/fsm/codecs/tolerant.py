@@ -18,7 +18,6 @@ from tauraft.fsm.codecs.codec import codec_from_parts, message_schema
 from tauraft.fsm.codecs.record_codec import REQUIRED, array_codec, map_codec, packed_default
 from tauraft.fsm.codecs.unknown_fields import (
     CARRIERS,
-    Carrier,
     unknown_fields,
     with_unknown_fields,
     without_unknown_fields,
@@ -73,7 +72,7 @@ def _record(schema: Record, codec: ValueCodec, parts: Sequence[ValueCodec], keep
 
     def pack(value: Any) -> Any:
         packed = pack_known(without_unknown_fields(value))
-        if keeps_unknown and isinstance(value, Carrier) and (unknown := unknown_fields(value)):
+        if keeps_unknown and (unknown := unknown_fields(value)):
             return [*packed, *defaults[len(packed) :], *unknown]
         return packed
 

@@ -29,10 +29,12 @@ class Carrier:
         """Keep the plugin's own hook from running, because it may register the class under its name."""
 
 
-def unknown_fields(value: Carrier) -> Sequence[Any]:
-    """Return the stored forms of the fields that follow the declared ones."""
-    found: Sequence[Any] = getattr(value, _UNKNOWN)
-    return found
+def unknown_fields(value: Any) -> Sequence[Any] | None:
+    """Return the stored forms of the fields that follow the declared ones, or None if the value was newly built.
+
+    Even a carrier may be newly built, by ``type(row)(...)``.
+    """
+    return getattr(value, _UNKNOWN) if isinstance(value, Carrier) else None
 
 
 def with_unknown_fields(value: Any, fields: Sequence[Any]) -> Any:
@@ -60,17 +62,17 @@ def _copy_as(kind: type, value: Any) -> Any:
 
 def _carrier_of(kind: Any) -> type:
     def initialize(self: Any, /, *arguments: Any, **named: Any) -> None:
-        object.__setattr__(self, _UNKNOWN, named.pop(_UNKNOWN, ()))
+        object.__setattr__(self, _UNKNOWN, named.pop(_UNKNOWN, None))
         kind.__init__(self, *arguments, **named)
 
-    declaration = dataclasses.make_dataclass("Declaration", [(_UNKNOWN, dataclasses.InitVar, ())])
+    declaration = dataclasses.make_dataclass("Declaration", [(_UNKNOWN, dataclasses.InitVar, None)])
     members = {
         "__init__": initialize,
         "__module__": kind.__module__,
         "__qualname__": kind.__qualname__,
         "__hash__": kind.__hash__,
         "__dataclass_fields__": kind.__dataclass_fields__ | vars(declaration)["__dataclass_fields__"],
-        _UNKNOWN: (),
+        _UNKNOWN: None,
     }
     if kind.__eq__ is not object.__eq__:  # the generated comparisons accept only their own class
         members |= {name: _comparison(getattr(kind, name)) for name in _COMPARISONS}

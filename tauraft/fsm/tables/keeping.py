@@ -14,7 +14,7 @@ from tauraft.fsm.codecs.overwriting import WouldErase, has_unknown_fields, pack_
 from tauraft.fsm.codecs.tolerant import tolerant_codec
 from tauraft.fsm.codecs.unknown_fields import CARRIERS, with_unknown_fields
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.fsm.schema import Record, walk
+from tauraft.fsm.schema import MAY_ALTER, Record, walk
 from tauraft.fsm.tables import ABSENT, K, Table, V
 from tauraft.fsm.tables.kept import FIRST_KEPT_KEY, UNREADABLE, KeptKey, KeptRow, readable
 
@@ -63,6 +63,8 @@ class KeepingTable(Table[K, V]):
                     "removes such an item and adds another, which may erase those fields, so nothing changed. Deploy the "
                     "newer release, change items with dataclasses.replace(), or remove and add them in separate writes",
                 ) from None
+        elif schema.traits & MAY_ALTER:  # the row may have stored fields that an edited ``__post_init__`` would change
+            row = self.row_codec.decode(tolerant_codec(schema, keeps_unknown=True, freezes=True).encode(row))
         super().__setitem__(key, row)
 
     def __delitem__(self, key: K) -> None:

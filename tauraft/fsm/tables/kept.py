@@ -102,6 +102,11 @@ def unreadable(what: str, why: str) -> Refused:
     )
 
 
+def needs_other_code(error: BaseException) -> bool:
+    """Return whether a handler has failed for a reason that another release of its plugin may not have."""
+    return type(error) is Refused and error.code in (UNREADABLE, "incomplete-index")
+
+
 @dataclass(frozen=True, slots=True)
 class StoredCodec(ValueCodec):
     """The codec of a third-party table's keys or rows. Decoding never fails, and encoding gives the same bytes again.

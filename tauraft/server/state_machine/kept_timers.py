@@ -1,7 +1,8 @@
 """Keeps a due timer whose command only another release of its plugin can read, until such a release leads (SAFETY 118).
 
 A kept timer stays in the table of timers, so its plugin can still cancel or replace it. Its deadline is moved to a range
-just before the end of time. The command ``RetryTimers`` makes those timers due that the leader can read.
+just before the end of time. The command ``RetryTimers`` makes those timers due that the leader can read. It also
+makes the ``@withdraws`` and ``@session_ended`` calls that were kept for the same reason (``notifications``).
 """
 
 from __future__ import annotations
@@ -11,8 +12,11 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from tauraft import errors
 from tauraft.errors import InvalidCommand
 from tauraft.fsm.codecs.codec import names_of
+from tauraft.fsm.tables.kept import needs_other_code
+from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.tables import TimerRow
 from tauraft.server.state_machine.timers import END
@@ -25,8 +29,9 @@ MAX_RETRIED: Final = 5_000  # by one command
 class KeptTimers:
     """Its results depend on this process's code, so only a leader that prepares an entry may change the state with it."""
 
-    def __init__(self, runner: Runner) -> None:
-        self._runner, self._system = runner, runner.system
+    def __init__(self, runner: Runner, notifications: Notifications) -> None:
+        self._runner, self._system, self._notifications = runner, runner.system, notifications
+        self._refused: set[TimerRow] = set()  # the kept timers whose handlers this process has tried in vain
 
     def __iter__(self) -> Iterator[TimerRow]:
         return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (END, 0)))
@@ -38,11 +43,21 @@ class KeptTimers:
         self._schedule(timer, KEPT_NS)
         return True
 
+    def keep_if_row_is_unreadable(self, timer: TimerRow, error: bytes) -> None:
+        """Keep a timer whose handler has failed with ``error``, if another release may not fail (SAFETY 115)."""
+        if is_editable(timer.fsm, self._runner.level) and needs_other_code(errors.decode(error)):
+            self._refused.add(timer)
+            self._schedule(timer, KEPT_NS)
+
     def readable(self) -> Iterator[TimerRow]:
-        return (timer for timer in self if not self._needs_other_code(timer.payload))
+        return (timer for timer in self if timer not in self._refused and not self._needs_other_code(timer.payload))
+
+    def has_any_to_retry(self) -> bool:
+        return any(self.readable()) or bool(self._notifications.retriable())
 
     def retry(self) -> None:
-        """Make the kept timers due that this process can read, in their original order."""
+        """Make the kept calls, and make the kept timers due that this process can read, in their original order."""
+        self._notifications.retry_missed()
         for timer in list(islice(self.readable(), MAX_RETRIED)):
             self._schedule(timer, self._runner.now_ns)
 

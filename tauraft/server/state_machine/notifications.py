@@ -1,19 +1,23 @@
 """Notifies plugins that a command was withdrawn, a session has ended or was heard from, or the level has risen.
 
 A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers. It is queued while the plugin is paused
-(``postponed``) or suspended (``System.missed_calls``).
+(``postponed``) or suspended (``System.missed_calls``). It is also queued there if this leader's code cannot read the
+command or a row that the handler needs, and then waits for a leader that can (SAFETY 115).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import msgpack
 
+from tauraft.errors import Refused
 from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.declarations.options import FsmOptions
+from tauraft.fsm.tables.kept import needs_other_code
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.postponed import PostponedWork
 from tauraft.server.state_machine.runner import Raised, Runner
@@ -22,6 +26,7 @@ from tauraft.server.state_machine.tables import MissedCall, PostponedCall
 from tauraft.util.names import SYSTEM
 
 MAX_PORTIONS: Final = 10_000  # the most calls of @session_ended for one session when a suspended plugin resumes
+MAX_RETRIED: Final = 100  # by one command
 
 
 class Notifications:
@@ -33,6 +38,7 @@ class Notifications:
         self._postponed = postponed
         self._tables = runner.tables
         self._system = runner.system
+        self._unreadable: set[MissedCall] = set()  # the queued calls that this process has failed to make
 
     def tell_ended(self, fsm: FSM, session_id: int) -> bool:
         """Call a plugin's ``@session_ended`` handlers. Return True if they have more to release in another call."""
@@ -45,8 +51,11 @@ class Notifications:
                 self._tables.writer = SYSTEM
                 self._postponed.add_call(PostponedCall(session_id, is_harmless=is_harmless))
             return False
+        call = MissedCall(fsm.fsm_name, session_id)
         answers = [
-            self._guarded(fsm.fsm_name, None, 0, partial(runner.guarded(fsm, handler), fsm, session_id, runner.context))
+            self._guarded(
+                fsm.fsm_name, None, 0, partial(runner.guarded(fsm, handler), fsm, session_id, runner.context), call
+            )
             for handler in fsm.session_ended_handlers()
         ]
         return runner.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
@@ -60,16 +69,21 @@ class Notifications:
         if runner.paused and owner == runner.paused:
             self._postponed.add_call(PostponedCall(session_id, sequence, payload, revision, has_ended))
             return
+        call = MissedCall(owner, session_id, sequence, payload, revision)
         if runner.why_suspended(owner) is not None:
-            self.note_missed(MissedCall(owner, session_id, sequence, payload, revision))
+            self.note_missed(call)
             return
-        message = runner.decode_stored(payload)
+        try:
+            message = runner.decode_waiting(payload)
+        except Refused:
+            self._keep_for_other_code(call)
+            return
         handler = None if message is None else runner.withdraw_handler(message)
         if message is not None and handler is not None:
             ticket: Ticket[Any] = Ticket(session_id, sequence, revision)
             fsm = runner.fsms[message.fsm]
             caller, run = None if has_ended else session_id, runner.guarded(fsm, handler)
-            self._guarded(message.fsm, caller, sequence, lambda: run(fsm, message, ticket, runner.context))
+            self._guarded(message.fsm, caller, sequence, lambda: run(fsm, message, ticket, runner.context), call)
 
     def tell_heard(self, fsm: FSM, sessions: Sequence[int]) -> None:
         """Tell a plugin that ``sessions``, which it awaits, have been heard from (``roll_calls``)."""
@@ -113,19 +127,45 @@ class Notifications:
         """Deliver the notifications that a plugin missed while it was suspended, and reschedule its overdue timers."""
         name = fsm.fsm_name
         for place, call in [(place, call) for place, call in self._system.missed_calls.items() if call.fsm == name]:
-            self._runner.in_own_scope(lambda place=place: self._system.missed_calls.__delitem__(place))  # type: ignore[misc]
-            if call.payload:
-                self.tell_withdrawn(call.session, call.sequence, call.payload, call.revision, has_ended=True)
-            else:
-                for _ in range(MAX_PORTIONS):
-                    if not self.tell_ended(self._runner.fsms[name], call.session):  # it may have woken
-                        break
+            self._make_missed(place, call)
         self._runner.in_own_scope(lambda: self._postponed.unpark(name))
 
-    def _guarded(self, fsm: str, session: int | None, sequence: int, run: Callable[[], object]) -> object:
+    def retriable(self) -> list[tuple[int, MissedCall]]:
+        """Return some of the calls that other code could not make, and that this process has not tried yet."""
+        untried = (
+            (place, call)
+            for place, call in self._system.missed_calls.items()
+            if call not in self._unreadable and self._runner.why_suspended(call.fsm) is None
+        )
+        return list(islice(untried, MAX_RETRIED))
+
+    def retry_missed(self) -> None:
+        """Make the ``retriable`` calls. The result depends on this process's code, so only a leader may call this."""
+        for place, call in self.retriable():
+            self._runner.revision += 1
+            self._make_missed(place, call)
+
+    def _make_missed(self, place: int, call: MissedCall) -> None:
+        self._runner.in_own_scope(partial(self._system.missed_calls.__delitem__, place))
+        if call.payload:
+            self.tell_withdrawn(call.session, call.sequence, call.payload, call.revision, has_ended=True)
+            return
+        for _ in range(MAX_PORTIONS):
+            if not self.tell_ended(self._runner.fsms[call.fsm], call.session):  # it may have woken
+                break
+
+    def _keep_for_other_code(self, call: MissedCall) -> None:
+        self._unreadable.add(call)
+        if not self.has_missed(call):
+            self.note_missed(call)
+
+    def _guarded(
+        self, fsm: str, session: int | None, sequence: int, run: Callable[[], object], call: MissedCall | None = None
+    ) -> object:
         """Run a ``@withdraws`` or ``@session_ended`` handler, which has no caller to report an error to.
 
-        If the handler raises, its changes are rolled back and the cluster continues.
+        If the handler raises, its changes are rolled back and the cluster continues. If it has needed other code, ``call``
+        is queued.
         """
         runner = self._runner
 
@@ -137,7 +177,9 @@ class Notifications:
         runner.trace.note_run(fsm)
         returned = runner.attempt(react)
         if isinstance(returned, Raised):
-            returned.release()
+            error = returned.release()
+            if call is not None and runner.level >= levels.LOGS_EFFECTS and needs_other_code(error):
+                self._keep_for_other_code(call)
         else:
             runner.finish_scope(0, session)
         self._answers.deliver_effects()

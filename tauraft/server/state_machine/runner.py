@@ -22,13 +22,15 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
-from tauraft.fsm.codecs.codec import INT_MAX, compile_codec, names_of
+from tauraft.fsm.codecs.codec import BAD_VALUE, INT_MAX, compile_codec, names_of, unpack_bytes
 from tauraft.fsm.codecs.payloads import check_answer, encode_answer
+from tauraft.fsm.codecs.tolerant import tolerant_message_codec
 from tauraft.fsm.declarations.attributes import all_tables, guarding
 from tauraft.fsm.declarations.collisions import is_handler
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.tables import TableSet
+from tauraft.fsm.tables.kept import unreadable
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.protocol import AnswerKind
@@ -428,6 +430,26 @@ class Runner:
                 raise  # the running handler has used up the stack, so ``attempt`` must run it again
             return None
 
+    def decode_waiting(self, payload: bytes) -> Message[Any] | None:
+        """Decode a command that has already run, to answer or withdraw it. Unknown parameters are left out (SAFETY 115).
+
+        Return None as ``decode_stored`` does. Raises ``Refused`` if only another release of the plugin can read it.
+        """
+        message = self.decode_stored(payload)
+        if message is not None or self.level < levels.LOGS_EFFECTS:
+            return message
+        name, tag = names_of(payload)
+        fsm = self.fsms.get(name)
+        if fsm is None or is_bundled(name) or self.why_suspended(name) is not None:
+            return None
+        kind: Any = next((one for one in fsm.messages() if one.tag == tag), None)
+        if kind is None:  # an upgrade that removes a method ends its waits, so another release has this one
+            raise unreadable(f"the waiting command {name}/{tag}", "it lacks that method")
+        try:
+            return cast(Message[Any], tolerant_message_codec(kind).unpack(unpack_bytes(payload)[2]))
+        except BAD_VALUE as error:
+            raise unreadable(f"the waiting command {name}/{tag}", f"{error!s:.200}") from error
+
     # Commands.
 
     def execute(
@@ -753,7 +775,7 @@ class Runner:
         else:
             session = self.sessions.get(ticket.session)
             opened = None if session is None else session.tickets.get(ticket.sequence)
-            message = None if opened is None else self.decode_stored(opened.payload)
+            message = None if opened is None else self.decode_waiting(opened.payload)
         if message is None:
             return  # the command was withdrawn or its session ended; the plugin has already been notified
         if isinstance(value, Refused):

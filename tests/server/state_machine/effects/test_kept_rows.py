@@ -1,11 +1,12 @@
 """Tests that old code keeps what it cannot decode, and never erases it. Covers: SAFETY 115."""
 
-from dataclasses import asdict, fields, replace
+from copy import copy, deepcopy
+from dataclasses import asdict, fields, make_dataclass, replace
 
 import pytest
 
 from tauraft.errors import Refused
-from tauraft.fsm import QueryContext, Table, migrates
+from tauraft.fsm import FSM, Context, QueryContext, Table, applies, migrates
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.packing import pack_bytes
 from tauraft.protocol.sql_values import unpack_rows
@@ -67,6 +68,36 @@ def test_old_code_sees_an_ordinary_row_without_the_new_fields(members):
 
 def test_replace_keeps_unknown_fields(members):
     assert write(members, "paid", lambda rows: replace(rows["paid"], count=5)) == replace(PAID, count=5)
+
+
+@pytest.mark.parametrize("rebuild", [lambda line: type(line)(line.item, line.count), copy, deepcopy])
+def test_a_copy_of_a_row_keeps_unknown_fields(members, rebuild):
+    assert write(members, "paid", lambda rows: replace(rows["paid"], gift=rebuild(rows["paid"].gift))) == PAID
+
+
+def test_an_edited_post_init_changes_no_stored_row():
+    def release(**members):
+        row = make_dataclass("Name", [("text", str)], frozen=True, namespace=members)
+
+        class Names(FSM, name="acme.names"):
+            names: Table[int, row]
+
+            @applies
+            def add(self, context: Context) -> None:
+                self.names[0] = row("ada")
+
+            @applies
+            def move(self, context: Context) -> None:
+                self.names[1] = self.names.pop(0)
+
+        return Names
+
+    old, new = release(), release(__post_init__=lambda self: object.__setattr__(self, "text", self.text.upper()))
+    members = Members(old, new)
+    members.session.run(old.add())
+    members.lead(members.new)
+    assert members.session.run(new.move()).value is None
+    assert [one.tables["acme.names/names"][1].text for one in (members.old, members.new)] == ["ada", "ada"]
 
 
 def test_a_newly_built_row_inherits_the_unknown_fields_in_the_same_places(members):
