@@ -5,7 +5,7 @@ finalizers let other threads run. If the frame's function returns meanwhile, Pyt
 ``sys._current_frames`` can also deadlock there, because it holds a lock that starting and ending threads need. The
 collector is therefore paused while a stack is read. From 3.12 on, it runs only between bytecode instructions.
 
-The results are plain values, so they keep none of the other thread's variables alive.
+The stacks are returned as plain values, so they keep none of the other thread's variables alive.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import gc
 import sys
 import threading  # noqa: TID251 - the collector's switch is shared by all threads
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -41,6 +41,36 @@ def stack_of_thread(ident: int) -> list[Call]:
             calls.append(_call_of(frame))
             frame = frame.f_back
     return calls
+
+
+def raise_in_thread(ident: int, kind: type[BaseException], is_safe: Callable[[list[str]], bool]) -> bool:
+    """Raise ``kind`` in a thread if ``is_safe`` accepts the modules of its calls, innermost first. Return whether it did.
+
+    A thread that is inside a C function gets the exception when that returns. Without the GIL, or without ``ctypes``,
+    nothing is raised.
+    """
+    try:
+        import ctypes
+
+        send = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    except (ImportError, AttributeError):
+        return False
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        return False
+    thread, exception = ctypes.c_ulong(ident), ctypes.py_object(kind)
+    with _collector_paused():
+        modules: list[str] = []
+        frame = top = sys._current_frames().get(ident)  # noqa: TID251 - the collector is paused
+        while frame is not None:
+            modules.append(frame.f_globals.get("__name__") or "")
+            frame = frame.f_back
+        if not is_safe(modules):
+            return False
+        # The thread may have run on meanwhile. Python can switch threads after a call, but not after a loop has fetched
+        # its item, so the thread cannot move between this second look and the sending.
+        for frames in iter(sys._current_frames, None):  # noqa: TID251 - the collector is paused
+            return ident in frames and frames[ident] is top and send(thread, exception) == 1
+    return False
 
 
 def stack_of_coroutine(coroutine: Any) -> list[Call]:

@@ -7,6 +7,7 @@ import signal
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from tauraft import Cluster
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies, session_ended
@@ -50,11 +51,13 @@ class Halls(FSM, name=NAME):
         return tuple(self.builders)
 
 
-def node(directory: Path | str) -> Cluster:
-    return Cluster(NAMESPACE, data_dir=directory, plugins=[Halls], preset="local", force_bootstrap=True)
+def node(directory: Path | str, level: int = 7) -> Cluster:
+    """Return a sole member. Below level 8, it logs a command before the handler runs."""
+    options: dict[str, Any] = {"preset": "local", "force_bootstrap": True, "max_level": level}
+    return Cluster(NAMESPACE, data_dir=directory, plugins=[Halls], **options)
 
 
 if __name__ == "__main__":
-    with node(sys.argv[1]) as cluster:
+    with node(sys.argv[1], *map(int, sys.argv[2:])) as cluster:
         cluster.submit(Build("small"))
         cluster.submit(Build("huge"))

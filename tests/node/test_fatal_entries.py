@@ -92,6 +92,24 @@ def test_an_entry_that_kills_the_process_is_named_by_a_later_start(tmp_path: Pat
         assert not list(directory.glob(f"raft-halls/{MARKER_FILE}")), "nothing is written once the log is replayed"
 
 
+@pytest.mark.slow
+def test_a_handler_that_kills_the_leader_before_it_is_logged_gets_its_plugin_suspended(tmp_path: Path) -> None:
+    directory = tmp_path / "node"
+    program = [sys.executable, halls.__file__, str(directory), "8"]
+    runs = [subprocess.run(program, capture_output=True, text=True, timeout=60, check=False) for _ in range(3)]
+    assert [run.returncode for run in runs] == [-signal.SIGKILL, -signal.SIGKILL, 1]
+    assert (
+        f"PluginSuspended: {NAME} is suspended" in runs[2].stderr
+        and "died twice in its handler Build" in runs[2].stderr
+    )
+    with node(directory, 8) as cluster:
+        cluster.kv.put("k", b"v")
+        cluster.resume_plugin(NAME)
+        with pytest.raises(CommandFailed, match="OutOfMemory"):  # in this process, the handler raises MemoryError
+            cluster.submit(Build("huge"))
+        assert cluster.query(Built()) == ("small",)
+
+
 def test_skipping_leaves_the_other_commands_of_the_entry_alone(tmp_path: Path) -> None:
     replica = Harness(Halls, KeyValue)
     alice = replica.open()

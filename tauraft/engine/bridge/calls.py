@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from tauraft.engine.background import asyncio_loop_here
 from tauraft.engine.running_blocks import blocks_here, note_loss_seen
 from tauraft.util import forks
+from tauraft.util.helper_threads import is_helper_thread
 from tauraft.util.waits import CHECK_SIGNALS_S, wait_in_steps
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ class Waiter:
         self.mailbox = mailbox
         self.is_done = False
         if mailbox is None:
-            if getattr(_here, "is_engine", False):
+            if getattr(_here, "is_engine", False) or is_helper_thread():
                 raise RuntimeError(
                     "cannot wait for the cluster on tauraft's engine thread, because that would deadlock. A state "
                     "machine's handler must use `context.read` or `context.run` instead of a cluster object, and "

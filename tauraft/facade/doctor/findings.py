@@ -229,7 +229,8 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
                 False,
                 f"the handler {slow['plugin']}/{slow['handler']} blocked {one['name']} for up to "
                 f"{slow['longest_s']:.2f} s (slow calls: {slow['calls']})",
-                "a node does nothing else while a handler runs: split the handler's work into smaller commands",
+                "other callers wait for each call, and the leader stops one after 25 s: split the handler's work "
+                "into smaller commands",
             )
     diverged = sorted({name for one in told for name in one.get("diverged", ())})
     if diverged and len(pythons) > 1:

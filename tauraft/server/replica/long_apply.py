@@ -6,7 +6,8 @@ it only after the leader had finished.
 
 To prevent this, the tables call ``TableSet.on_progress`` while a command changes rows, and this module sends Raft
 messages from that callback. It stops after ``LONGEST_NS``. A handler that hangs without changing rows triggers no
-callback, so a hung leader is still replaced.
+callback, so a hung leader is still replaced. While the leader prepares an entry, ``HandlerGuard`` also calls this
+module, for a handler that it runs in a helper thread.
 """
 
 from __future__ import annotations
@@ -35,6 +36,11 @@ class LongApply:
         self.since_ns = NEVER_NS
         self.failure: Exception | None = None  # the caller must raise this after the entry
         self._raft, self._clock, self._send_now = raft, clock, send_now
+
+    def handler_is_running(self) -> None:
+        """Send heartbeats if they are due, however long the entry has taken. The caller limits the handler's time."""
+        self.began_ns = self._clock.monotonic_ns()
+        self.progressed()
 
     def progressed(self) -> None:
         """Send heartbeats (on a leader) or a heartbeat reply (on a follower), if they are due.

@@ -48,6 +48,7 @@ class Pacer:
         self.is_quiescent = False
         self.has_ticked = False  # in this turn
         self.has_heard_leader = False  # in this turn
+        self._has_had_leader = False
         self._pace = 1  # the number of ticks that the current interval stands for
         self._heartbeat_ns = int(timing.heartbeat_s * SECOND_NS)
         # A replica without peers ticks rarely, so that thousands of them can idle in one process. The interval is half
@@ -73,7 +74,11 @@ class Pacer:
             self.next_tick_ns, self._pace = now_ns + self._period_ns, 1
 
     def heard_leader(self) -> None:
-        self.has_heard_leader = True
+        self.has_heard_leader = self._has_had_leader = True
+
+    def silence_ns(self, now_ns: int) -> int:
+        """Return how long ago the last heartbeat of another member arrived, or 0 if none ever has."""
+        return now_ns - self._heard_ns if self._has_had_leader else 0
 
     def quiesce_until(self, next_tick_ns: int) -> None:
         """Mark an idle leader as driven by the node's shared heartbeat timer, which next fires at ``next_tick_ns``."""

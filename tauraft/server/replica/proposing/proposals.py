@@ -98,6 +98,7 @@ class ProposalQueue:
         self.count = 0  # the number of queued commands
         self._bytes = 0
         self.closed: set[str] = set()  # plugins whose commands must wait until their due timers have run
+        self.must_wait: Callable[[Item], bool] | None = None  # picks commands that wait after a slow handler
         self.lost = 0  # commands that were rejected or never committed; their clients resend them
         self._cost_ns: dict[_Kind, float] = {}  # the estimated time to apply one command
         self._under_way: deque[_UnderWay] = deque()
@@ -175,6 +176,19 @@ class ProposalQueue:
         self.count += 1
         self._bytes += len(item.payload)
 
+    def put_back(self, items: Sequence[Item]) -> None:
+        """Queue commands that their entry had no time for, ahead of their own sessions' commands but of no others."""
+        returning = {item.session for item in items} - {0}
+        # A command at the front of the whole queue was taken later, and must not overtake these.
+        overtaking = [item for item in self._first if item.session in returning]
+        if overtaking:
+            self._first = deque(item for item in self._first if item.session not in returning)
+        for item in reversed([*items, *overtaking]):
+            self._sessions.setdefault(item.session, deque()).appendleft(item)
+            self._bytes_of[item.session] = self._bytes_of.get(item.session, 0) + len(item.payload)
+        self.count += len(items)
+        self._bytes += _size_of(items)
+
     def may_wait(self, time_ns: int) -> bool:
         """Return whether all queued commands can be delayed by ``time_ns``.
 
@@ -244,6 +258,7 @@ class ProposalQueue:
 
     def take_to_forward(self) -> list[Item]:
         self.closed.clear()  # holding commands back is now the new leader's job
+        self.must_wait = None
         return self._take(float("inf"), True, MAX_QUEUED_ITEMS)[0]
 
     def _take(self, most_ns: float, may_be_heavy: bool, many: int) -> tuple[list[Item], float, int, bool]:
@@ -310,6 +325,8 @@ class ProposalQueue:
             cost = self._estimate_ns(item)
             is_of_many = session > 0 and len(queue) > many
             is_closed = bool(self.closed) and session > 0 and self._is_closed(item)
+            if self.must_wait is not None and session >= 0:
+                is_closed = is_closed or self.must_wait(item)
             is_held = session > 0 and not may_be_heavy and (cost > SHARED_NS or is_of_many)
             fits = not batch or (size + len(item.payload) <= BATCH_BYTES and cost_ns + cost <= most_ns)
             if is_closed or is_held or (not fits and session >= 0 and cost > SHARED_NS):

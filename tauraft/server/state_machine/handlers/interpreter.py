@@ -12,41 +12,23 @@ the process restarts. ``decimal`` is imported on first use, because many nodes n
 
 from __future__ import annotations
 
-import threading  # noqa: TID251 - a stack of its own is all that is wanted of it, and it is over when this returns
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import cache, partial
 from typing import Final, TypeVar
 
-from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, BELOW_LEVEL_5
-from tauraft.util.debuggers import hide_from_debuggers
+from tauraft.util.helper_threads import HelperThread, is_helper_thread
 
 T = TypeVar("T")
 
 SPARE_FRAMES: Final = 100  # enough to encode and send a message
-_THREAD: Final = "tauraft-whole-stack"
 
 
 def run_with_whole_stack(run: Callable[[], T]) -> T:
     """Call ``run`` in a new thread, which has an empty stack, and return its result or raise its exception."""
-    results: list[T] = []
-    errors: list[BaseException] = []
-    flags = [(flag, flag.get()) for flag in (BELOW_LEVEL_3, BELOW_LEVEL_4, BELOW_LEVEL_5)]
-
-    def body() -> None:
-        for flag, value in flags:  # a new thread does not inherit context variables
-            flag.set(value)
-        try:
-            results.append(run())
-        except BaseException as error:  # raised again below
-            errors.append(error)
-
-    thread = hide_from_debuggers(threading.Thread(target=body, name=_THREAD))
-    thread.start()
-    thread.join()
-    if errors:
-        raise errors[0]
-    return results[0]
+    helper = HelperThread(run, "tauraft-whole-stack")
+    helper.start()
+    return helper.result()
 
 
 def follows_recursion_error(error: BaseException) -> bool:
@@ -64,14 +46,14 @@ def follows_recursion_error(error: BaseException) -> bool:
 def has_spare_stack() -> bool:
     """Return whether there is enough stack left to call tauraft's own code from inside the current handler.
 
-    The result is False if a ``RecursionError`` could interrupt that code. It is also always False inside
-    ``run_with_whole_stack``, because the handler then runs in a separate thread, not in the engine's.
+    The result is False if a ``RecursionError`` could interrupt that code. It is also always False in a helper
+    thread, because only the engine's thread may send messages.
     """
     try:
         _descend(SPARE_FRAMES)
     except RecursionError:
         return False
-    return threading.current_thread().name != _THREAD
+    return not is_helper_thread()
 
 
 def _descend(frames: int) -> None:

@@ -1,26 +1,24 @@
 """Tracks which of a plugin's handlers is running, and records the slow ones.
 
 The ``Runner`` calls all code of a state machine through ``HandlerMonitor.call``. The measured times go only to the log,
-the metrics and ``tauraft doctor``. They never influence the replicated state.
+the metrics and ``tauraft doctor``. While the leader prepares an entry, they also tell the
+``HandlerGuard`` which handlers to doubt.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from tauraft.limits import SECOND_NS
+from tauraft.server.state_machine.handlers.guard import SLOW_NS, Handler, HandlerGuard
 from tauraft.util import gc_time
 from tauraft.util.logs import get_logger
 from tauraft.util.names import is_bundled
 
 R = TypeVar("R")
-# Identifies a handler: (plugin name, tag of a command or query). Other handlers use a name such as "session_ended" as
-# the tag.
-Handler: TypeAlias = tuple[str, str]
 
-SLOW_NS: Final = SECOND_NS // 4  # well below an election timeout
 LOG_EVERY_NS: Final = 60 * SECOND_NS  # the minimum time between two warnings about the same handler
 RECENT_NS: Final = 3_600 * SECOND_NS
 _HANDLER: Final = "tauraft_handler"
@@ -65,6 +63,7 @@ class HandlerMonitor:
         self.running: Handler | None = None  # a new tuple for each call; other threads may read it
         self.is_in_plain_entry = False  # no third-party code may run meanwhile (SAFETY 114)
         self.observer: HandlerObserver | None = None
+        self.guard: HandlerGuard | None = None  # set while the leader prepares an entry
         self.slow: dict[Handler, SlowCalls] = {}
         self._clock_ns = clock_ns
         self._blamed_ns = 0  # the total time that has been attributed to slow or untimed calls
@@ -81,6 +80,9 @@ class HandlerMonitor:
         try:
             if observer is not None:
                 observer.entering(handler)
+            guard = self.guard
+            if guard is not None and guard.running is None and not is_bundled(plugin):
+                return guard.call(handler, run, arguments)
             return run(*arguments)
         except MemoryError as error:
             blame(error, handler)
@@ -108,6 +110,8 @@ class HandlerMonitor:
 
     def _record(self, handler: Handler, taken_ns: int) -> None:
         self._blamed_ns += taken_ns
+        if self.guard is not None and (self.guard.running is not None or not is_bundled(handler[0])):
+            self.guard.doubt_last()
         calls = self.slow.setdefault(handler, SlowCalls())
         calls.count += 1
         calls.longest_ns = max(calls.longest_ns, taken_ns)
@@ -115,8 +119,8 @@ class HandlerMonitor:
         if calls.logged_at_ns is None or now_ns - calls.logged_at_ns >= LOG_EVERY_NS:
             calls.logged_at_ns = now_ns
             _log.warning(
-                "%s: the handler %s/%s took %.2f s. The node does nothing else while a handler runs, so a slow one "
-                "can cause elections and lost locks. %s.",
+                "%s: the handler %s/%s took %.2f s. The node serves no request while a handler runs, so a slow one "
+                "delays other callers, and can cost them their locks. %s.",
                 self.namespace,
                 *handler,
                 taken_ns / SECOND_NS,

@@ -1,0 +1,58 @@
+"""Gives other commands their turn after an entry whose third-party handlers were slow (SAFETY 119).
+
+The leader reads no messages while a handler runs. Each slow entry is therefore followed by a *pause*, in which the
+commands of its plugins and all third-party timers wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from tauraft.limits import SECOND_NS
+from tauraft.server.state_machine import SLOW_NS, Allowance, Batch, Item, Reach, Timers
+
+PAUSE_DIVISOR: Final = 3  # a pause lasts this fraction of the entry's time
+MAX_PAUSE_NS: Final = SECOND_NS  # enough for clients to reconnect and renew their holds
+
+
+class SlowEntries:
+    """The pause of one leader, and the time at which it has left timers unfired."""
+
+    def __init__(self, timers: Timers) -> None:
+        self.paused_until_ns = 0
+        # The `now` and `wall` of an entry that left due timers. The cluster's clocks stand there until those have
+        # fired. Otherwise more timers could become due all the time, and the commands behind them would never run.
+        self.stopped_at_ns: tuple[int, int] | None = None
+        self.fired = 0  # the number of timers that have fired at that time
+        self._timers = timers
+        self._plugins: set[str] = set()
+
+    def begin_term(self) -> None:
+        self.paused_until_ns, self.stopped_at_ns, self.fired = 0, None, 0
+
+    def proposed(self, batch: Batch, items: Sequence[Item], allowance: Allowance, took_ns: int, now_ns: int) -> None:
+        """Note a prepared entry that ran these commands, and begin a pause if it was slow."""
+        if allowance.left_timers:
+            self.stopped_at_ns, self.fired = (batch.now_ns, batch.wall_ns), allowance.fired
+        else:
+            self.stopped_at_ns, self.fired = None, 0
+        if took_ns > SLOW_NS:
+            self.paused_until_ns = now_ns + min(took_ns // PAUSE_DIVISOR, MAX_PAUSE_NS)
+            self._plugins = {_plugin_of(item) for item in items if item.reach is not Reach.BUNDLED}
+
+    def hold_back(self, now_ns: int, wall_ns: int) -> tuple[int, int]:
+        """Limit the timestamps of the next entry."""
+        stopped_at_ns = self.stopped_at_ns
+        if stopped_at_ns is None or not self._timers.is_any_due(*stopped_at_ns):  # their plugin may have been retired
+            self.stopped_at_ns, self.fired = None, 0
+            return now_ns, wall_ns
+        return min(now_ns, stopped_at_ns[0]), min(wall_ns, stopped_at_ns[1])
+
+    def must_wait(self, item: Item) -> bool:
+        """Return whether a queued command waits for the end of the pause."""
+        return item.reach is not Reach.BUNDLED and (self.stopped_at_ns is not None or _plugin_of(item) in self._plugins)
+
+
+def _plugin_of(item: Item) -> str:
+    return "" if item.message is None else item.message.fsm

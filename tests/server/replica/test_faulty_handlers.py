@@ -1,0 +1,313 @@
+"""A slow, hanging or crashing handler harms only its plugin. Covers: SAFETY 119."""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tauraft.commands import Put
+from tauraft.errors import Shutdown
+from tauraft.fsm import FSM, Context, Table, applies
+from tauraft.fsm.codecs.payloads import encode_message
+from tauraft.limits import SECOND_NS
+from tauraft.node.plugins import watchdog
+from tauraft.node.plugins.deaths import HandlerDeaths
+from tauraft.protocol.system import Open, Resume
+from tauraft.server.state_machine import HandlerMonitor, Item, load_plugins
+from tauraft.server.state_machine.handlers import guard
+from tauraft.util.helper_threads import is_helper_thread
+from tests.server.replica.cluster import Cluster
+
+pytestmark = pytest.mark.slow
+
+NAME = "acme.mill"
+WORK: dict[str, Callable[[Any], object]] = {}  # what ``Mill.grind`` does for each grain
+
+
+class Mill(FSM, name=NAME):
+    sacks: Table[int, str]
+
+    @applies
+    def grind(self, context: Context, grain: str) -> None:
+        self.sacks[len(self.sacks)] = grain
+        WORK.get(grain, bool)(self)
+
+    @applies
+    def plan(self, context: Context, grain: str, timers: int) -> None:
+        for number in range(timers):
+            context.schedule(str(number), timedelta(seconds=0.2), Mill.grind(grain))
+
+
+class Oven(FSM, name="acme.oven"):
+    @applies
+    def bake(self, context: Context) -> None:
+        pass
+
+
+class Rig:
+    """Three members with the plugins above, and three sessions. The member "a" leads."""
+
+    def __init__(self) -> None:
+        self.cluster = cluster = Cluster("abc").start()
+        for letter in "abc":
+            cluster[letter].machine.monitor = HandlerMonitor("/raft/test", cluster.clock.monotonic_ns)
+        self.leader = cluster.elect("a")
+        cluster.tick(15)
+        for number in range(3):
+            self.leader.propose_system(Open(b"%d" % number, b"hash", 3_600 * SECOND_NS, "a", "host", 1, "test"))
+        cluster.tick(2)
+        assert self.leader.machine.logs_effects
+        self._sessions = [session.id for session in self.leader.machine.sessions]
+        self._sequences: dict[int, Any] = defaultdict(lambda: count(1))
+
+    def send(self, *commands: Any, session: int = 0) -> Item:
+        sender = self._sessions[session]
+        items = [Item(sender, next(self._sequences[sender]), 0, 0, encode_message(one)) for one in commands]
+        self.leader.propose(items)
+        return items[-1]
+
+    def run(self, command: Any, session: int = 0) -> bytes:
+        item = self.send(command, session=session)
+        self.cluster.pump()
+        while not self.has_answered(item):
+            self.cluster.tick()
+        return self.leader.stored(item.session, item.sequence).data  # type: ignore[union-attr]
+
+    def has_answered(self, item: Item) -> bool:
+        return hasattr(self.leader.stored(item.session, item.sequence), "data")
+
+    def spend(self, seconds: float) -> Callable[[Any], None]:
+        def spend(mill: Mill) -> None:
+            self.cluster.clock.now_ns += int(seconds * SECOND_NS)
+
+        return spend
+
+    def compute(self, mill: Mill) -> None:
+        """Take 4 s, while the other members keep running. Heartbeats can be sent only if this is in a helper thread."""
+        cluster, others = self.cluster, [letter for letter in "abc" if self.cluster[letter] is not self.leader]
+        for _ in range(10):
+            self.has_sent.clear()
+            cluster.clock.now_ns += 4 * SECOND_NS // 10
+            if is_helper_thread():
+                self.has_sent.wait(1)
+            for _ in range(4):
+                frames, cluster.frames = cluster.frames, []
+                for sender, to, frame in frames:
+                    if to in others:
+                        cluster[to].frames_received(sender, [frame])
+                for letter in others:
+                    cluster[letter]._pacer.next_tick_ns = 0
+                    cluster[letter].turn()
+
+    def watch_heartbeats(self) -> None:
+        self.has_sent = threading.Event()
+        for letter in "abc":
+            long_apply = self.cluster[letter].applying._long
+            long_apply._send_now = lambda messages, send=long_apply._send_now: (send(messages), self.has_sent.set())  # type: ignore[misc]
+
+    def restart_with(self, directory: Path) -> None:
+        """Give the leader what a new process would find in its file."""
+        self.leader.proposer.preparing.guard.deaths = HandlerDeaths(str(directory), "/raft/test")  # type: ignore[union-attr]
+
+    @property
+    def sacks(self) -> list[str]:
+        return list(self.leader.machine.tables[f"{NAME}/sacks"].values())
+
+    @property
+    def suspended(self) -> str:
+        return self.leader.machine.system.manifest[NAME].suspended
+
+
+@pytest.fixture
+def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
+    monkeypatch.setattr("tests.server.replica.cluster.load_plugins", lambda names: load_plugins([Mill, Oven]))
+    monkeypatch.setattr(guard, "WAIT_S", 0.002)
+    WORK.clear()
+    return Rig()
+
+
+@pytest.fixture
+def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "LIMIT_S", 0.02)
+    monkeypatch.setattr(guard, "GRACE_S", 0.05)
+    monkeypatch.setattr(watchdog, "CHECK_EVERY_S", 0.01)
+
+
+def spin(mill: Mill) -> None:
+    for number in range(300_000):  # this takes seconds, so that a broken limit fails a test instead of hanging it
+        try:
+            mill.sacks[number % 50] = "chaff"
+            sum(range(300))
+        except Exception:
+            continue
+
+
+def test_a_handler_that_is_slow_at_its_first_call_causes_no_election(rig: Rig) -> None:
+    term, WORK["rye"] = rig.leader.raft.term, rig.compute
+    rig.watch_heartbeats()
+    rig.run(Mill.grind("rye"))
+    rig.run(Mill.grind("rye"))
+    assert [rig.cluster[letter].raft.term for letter in "abc"] == [term] * 3 and rig.sacks == ["rye"] * 2
+
+
+def test_a_handler_that_is_only_sometimes_slow_does_not_depose_a_second_leader(rig: Rig) -> None:
+    cluster, WORK["rye"] = rig.cluster, rig.compute
+    rig.watch_heartbeats()
+    rig.run(Mill.grind("oats"))
+    rig.send(Mill.grind("rye"))
+    cluster.tick(20)
+    (rig.leader,) = (cluster[letter] for letter in "bc" if cluster[letter].is_leader)
+    term = rig.leader.raft.term
+    rig.run(Mill.grind("oats"))
+    rig.send(Mill.grind("rye"))
+    cluster.tick(2)
+    assert [cluster[letter].raft.term for letter in "abc"] == [term] * 3 and rig.sacks == ["oats", "oats", "rye"]
+
+
+def test_a_handler_needs_a_thread_only_until_it_has_run_quickly_and_after_a_slow_call(rig: Rig) -> None:
+    seen: list[bool] = []
+    WORK.update(oats=lambda mill: seen.append(is_helper_thread()), rye=rig.spend(0.3))
+    for grain in ("oats", "oats", "rye", "oats"):
+        rig.run(Mill.grind(grain))
+    assert seen == [True, False, True]
+
+
+def test_other_plugins_get_their_turn_between_queued_slow_commands(rig: Rig) -> None:
+    WORK["rye"] = rig.spend(0.5)
+    last = rig.send(*[Mill.grind("rye")] * 30)
+    rig.run(Put("k", b""), session=1)
+    rig.run(Oven.bake(), session=2)
+    assert len(rig.sacks) <= 2
+    while not rig.has_answered(last):
+        rig.cluster.tick()
+    assert rig.sacks == ["rye"] * 30
+
+
+def test_commands_that_an_entry_has_no_time_for_keep_their_order(rig: Rig) -> None:
+    WORK["rye"] = rig.spend(0.5)
+    put = rig.send(Mill.grind("rye"), Mill.grind("oats"), Mill.grind("spelt"), Put("k", b""))
+    rig.cluster.pump()
+    assert rig.sacks == ["rye"] and not rig.has_answered(put)
+    rig.cluster.tick(10)
+    assert rig.sacks == ["rye", "oats", "spelt"] and rig.has_answered(put) and not rig.leader.proposer.pending
+
+
+def test_bundled_commands_pass_slow_timers_and_the_plugins_own_commands_do_not(rig: Rig) -> None:
+    WORK["rye"] = rig.spend(0.5)
+    rig.run(Mill.plan("rye", 20))
+    rig.cluster.tick(3)
+    rig.run(Put("k", b""), session=1)
+    assert 0 < len(rig.sacks) <= 3
+    rig.run(Mill.grind("oats"))
+    assert rig.sacks == ["rye"] * 20 + ["oats"]
+    now_ns = rig.leader.machine.now_ns
+    rig.cluster.tick(5)
+    rig.run(Put("k", b""))
+    assert rig.leader.machine.now_ns > now_ns
+
+
+@pytest.mark.usefixtures("short_limits")
+@pytest.mark.parametrize("has_run_quickly", [False, True])
+def test_an_endless_loop_fails_its_command_and_is_rolled_back(rig: Rig, has_run_quickly: bool) -> None:
+    WORK["stones"] = spin
+    if has_run_quickly:
+        rig.run(Mill.grind("oats"))
+    with watchdog.Watchdog(lambda: [rig.leader.machine.monitor]).running():
+        assert b"HandlerTimeout" in rig.run(Mill.grind("stones"))
+    assert rig.sacks == ["oats"] * has_run_quickly and not rig.suspended
+    rig.cluster.tick(2)
+    assert len({rig.cluster[letter].machine.tables.digest() for letter in "abc"}) == 1
+
+
+@pytest.mark.usefixtures("short_limits")
+def test_a_blocked_handler_is_abandoned_and_writes_nothing_when_it_wakes(rig: Rig) -> None:
+    lock, has_gone_on = threading.Lock(), threading.Event()
+
+    def block(mill: Mill) -> None:
+        try:
+            lock.acquire(timeout=10)
+        finally:
+            has_gone_on.set()
+
+    WORK["stones"] = block
+    with lock:
+        assert b"HandlerTimeout" in rig.run(Mill.grind("stones"))
+    assert not has_gone_on.wait(0.1)
+    rig.run(Mill.grind("oats"))
+    assert rig.sacks == ["oats"]
+
+
+@pytest.mark.usefixtures("short_limits")
+def test_a_plugin_that_hangs_twice_is_suspended_and_keeps_its_remaining_timers(rig: Rig) -> None:
+    WORK["stones"] = lambda mill: (rig.spend(1)(mill), spin(mill))  # type: ignore[func-returns-value]
+    rig.run(Mill.plan("stones", 3))
+    rig.cluster.tick(10)
+    assert "did not return" in rig.suspended
+    rig.run(Oven.bake())
+    WORK.clear()
+    rig.leader.propose_system(Resume(NAME))
+    rig.cluster.tick(10)
+    assert rig.sacks == ["stones"] * 2
+
+
+@pytest.mark.usefixtures("short_limits")
+@pytest.mark.parametrize("module", ["bdb", "tauraft.fsm.tables"])
+def test_a_handler_is_not_stopped_in_a_debugger_or_in_taurafts_own_code(rig: Rig, module: str) -> None:
+    rest = eval("lambda: wait(0.2)", {"__name__": module, "wait": threading.Event().wait})
+    WORK["rye"] = lambda mill: rest()
+    rig.run(Mill.grind("rye"))
+    assert rig.sacks == ["rye"]
+
+
+def exhaust_memory(*arguments: object) -> None:
+    raise MemoryError
+
+
+def test_a_memory_error_in_the_handlers_own_code_fails_only_its_command(rig: Rig) -> None:
+    WORK["stones"] = exhaust_memory
+    assert b"OutOfMemory" in rig.run(Mill.grind("stones"))
+    assert rig.sacks == []
+
+
+def test_a_memory_error_in_taurafts_code_stops_the_replica_and_counts_as_a_death(rig: Rig, tmp_path: Path) -> None:
+    write = eval("lambda: fail()", {"__name__": "tauraft.fsm.tables", "fail": exhaust_memory})
+    WORK["stones"] = lambda mill: write()
+    for each in (rig, Rig()):
+        each.restart_with(tmp_path)
+        with pytest.raises(Shutdown, match=f"{NAME}/grind.* not in the log"):
+            each.run(Mill.grind("stones"))
+    last = Rig()
+    last.restart_with(tmp_path)
+    assert b"died twice" in last.run(Mill.grind("stones"))
+
+
+def die_in(directory: Path, payload: bytes, *, after: tuple[bytes, ...] = ()) -> bool:
+    """Start a process, let it survive the calls ``after``, and return whether it then begins the fatal call."""
+    deaths = HandlerDeaths(str(directory), "/raft/test")
+    for earlier in after:
+        assert deaths.entering((NAME, "grind"), earlier)
+        deaths.left()
+    begins = deaths.entering((NAME, "grind"), payload)
+    deaths.close()
+    return begins
+
+
+def test_a_call_that_has_ended_the_process_twice_is_refused_until_the_next_start(tmp_path: Path) -> None:
+    assert [die_in(tmp_path, b"stones", after=(b"oats",) * (start == 1)) for start in range(4)] == [1, 1, 0, 1]
+
+
+def test_a_handler_that_dies_at_each_first_call_is_refused_whatever_its_arguments(tmp_path: Path) -> None:
+    assert [die_in(tmp_path, b"%d" % start) for start in range(3)] == [True, True, False]
+
+
+@pytest.mark.parametrize("survived", [b"oats", b"another command"])
+def test_kills_of_a_busy_leader_convict_no_handler(tmp_path: Path, survived: bytes) -> None:
+    for start in range(5):
+        assert die_in(tmp_path, b"oats" if survived == b"oats" else b"%d" % start, after=(survived,))
