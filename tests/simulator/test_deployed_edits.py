@@ -28,7 +28,7 @@ def _without_logs_and_frequent_collections() -> Iterator[None]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_deployments_change_nothing_that_was_acknowledged(seed: int) -> None:
-    outcome = play_edits(seed, edits=["handler"])
+    outcome = play_edits(seed)
     assert outcome.acknowledged > 30, "the workload hardly worked"
     assert outcome.reached["lookup checked"]
 

@@ -53,6 +53,7 @@ class Customers:
         self.reached = Counter[str]()
         self._workload, self._releases, self._modules = workload, releases, modules
         self._orders: dict[str, _Order] = {}
+        self._refused: set[str] = set()  # the orders that are said to have had no effect
         self._names = (f"order {number}" for number in count())
 
     async def shop(self, client: SimulatedClient, random: Random) -> None:
@@ -97,6 +98,8 @@ class Customers:
             self._check_read(name, found.get(name, {}), now_s)
             if erased := order.facts.keys() - found[name].keys():
                 raise Changed(f"{name} has lost {sorted(erased)}")
+        if stored := self._refused & found.keys():
+            raise Changed(f"{sorted(stored)} were refused without effect, but exist")
         for name, facts in found.items():
             for method in ("ship", *release.methods):
                 if (calls := facts.get(f"calls of {method}", 0)) != facts.get(f"timer of {method}", 0):
@@ -107,6 +110,8 @@ class Customers:
         for index, groups in release.indexes.items():
             for group in range(groups):
                 self._check_lookup(index, group, await client.query(code.Shop.look_up(index, group, True)), now_s)
+        for step in self._order, self._touch, self._call_method:
+            await step(client, Random(0), release, code)
         assert await client.query(code.Shop.waiting()) == 0, "the shop still has the tickets of callers that have left"
 
     def _choose(self, random: Random) -> tuple[Release, Any]:
@@ -120,6 +125,11 @@ class Customers:
         try:
             await step(client, random, *self._choose(random))
         except TauraftError as error:
+            if error.code in (
+                "command-failed",
+                "plugin-suspended",
+            ):  # the shop crashes only if data is missing or repeated
+                raise
             self.reached[f"call failed with {error.code}"] += 1
         else:
             self._workload.acknowledged += 1
@@ -127,7 +137,12 @@ class Customers:
     async def _order(self, client: SimulatedClient, random: Random, release: Release, code: Any) -> None:
         name, text = next(self._names), random.randbytes(random.choice((0, 0, 0, LARGE_BYTES)))
         arguments = {parameter: random.randrange(1, 1_000) for parameter in release.parameters if random.random() < 0.4}
-        facts = await client.submit(code.Shop.order(name, text, **arguments), TIMEOUT_S)
+        try:
+            facts = await client.submit(code.Shop.order(name, text, **arguments), TIMEOUT_S)
+        except TauraftError as error:
+            if error.outcome == "not-applied":
+                self._refused.add(name)
+            raise
         if not arguments.items() <= facts.items():
             raise Changed(f"{name} was sent with {arguments}, but has stored {facts}")
         self._note(name, facts)

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from tauraft import fsm
 from tauraft.commands import Add
+from tauraft.errors import Refused
 
 NAME: Final = "simulator.shop"
 SALES: Final = "sales"  # the counter of all prices
@@ -39,7 +40,7 @@ class Release:
         """Return the plugin's module. Its handlers draw from ``random``, so no two calls give the same result."""
         names = {
             **{name: getattr(fsm, name) for name in fsm.__all__},
-            **{one.__name__: one for one in (Add, Enum, dataclass, replace, timedelta)},
+            **{one.__name__: one for one in (Add, Enum, Refused, dataclass, replace, timedelta)},
             "__name__": __name__,
             "random": random,
         }
@@ -200,7 +201,8 @@ class Shop(FSM, name={name!r}):
         return self._look_up(index, group, scans)
 
     def _look_up(self, index, group, scans):
-        groups = {release.indexes}[index]
+        if (groups := {release.indexes}.get(index)) is None:
+            raise Refused("no-index", "this release lacks the index")
         found = [name for name, _ in getattr(self, index).under(group % groups)]
         if not scans:
             return groups, found, found

@@ -218,8 +218,8 @@ class _Run:
 
     async def _judge(self) -> None:
         await self._world.wait_for_leader()
-        await trio.sleep(TIMERS_S)
         for node in self._world.nodes:
+            await trio.sleep(TIMERS_S)
             async with self._world.client(host=node) as client:
                 with trio.fail_after(PEACE_S):
                     await client.opened()

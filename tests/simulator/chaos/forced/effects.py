@@ -13,7 +13,7 @@ from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.proposing import preparing
 from tauraft.server.state_machine.effects.row_patches import LARGE_BYTES
-from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.chaos.forced.script import Stage, forces, without_workload
 from tests.simulator.chaos.migrations.ledger import Remind, Take
 from tests.simulator.chaos.scale import SMALL_PIECE_BYTES
 from tests.simulator.chaos.tally import Add
@@ -70,16 +70,18 @@ async def grow_a_large_row(stage: Stage) -> None:
     "end of a session in a prepared entry",
     "delegated request in a prepared entry",
 )
+@without_workload
 async def reach_a_plugin_without_its_commands(stage: Stage) -> None:
     """Let a timer fire, a wait time out, and the session of a holder expire."""
     async with stage.program() as (_, gateway):
-        await Delegate(gateway, "web", Rank.CLIENT).submit(Remind("prepared", SECOND_NS // 2), request_id="once")
-    async with stage.client() as waiter:
+        caller = Delegate(gateway, "web", Rank.CLIENT)
+        await caller.submit(Remind("prepared", SECOND_NS // 10), request_id="once")
+        session = (await caller.open_session(20)).credential
         async with stage.client(2) as holder:
             await holder.submit(Take(), waits=True)
             with suppress(WaitTimeout):
-                await waiter.submit(Take(), 0.5, waits=True)
-        await waiter.submit(Take(), 20, waits=True)
+                await caller.submit(Take(), session=session, wait=0.5)
+        await caller.submit(Take(), session=session, wait=10)
 
 
 @forces()
