@@ -25,7 +25,7 @@ from tauraft.fsm.packing import pack_bytes
 from tauraft.fsm.tables import ABSENT, BEYOND, PROGRESS_ROWS, Table
 from tauraft.fsm.tables.kept import KEPT, has_kept, readable
 from tauraft.fsm.tables.sizes import ROW_BYTES
-from tauraft.fsm.tables.uncollected import never_collect, never_collect_all, never_collect_map
+from tauraft.fsm.tables.uncollected import never_collect, never_collect_all, never_collect_map, stays_tracked
 from tauraft.limits import MAX_KEY_BYTES
 
 SORTED_ROWS: Final = 8 * PROGRESS_ROWS  # a sort holds the GIL, and takes about 5 ms for this many entries
@@ -44,6 +44,7 @@ class LocalIndex:
         self.entries = entries_table(name, index, table.owner)  # each row is the encoded length of its key
         self.faults: dict[Any, str] = {}  # by the key of the row: why it cannot be indexed
         self._index, self._function = index, function
+        self._hides_entries = stays_tracked(self.entries.key_codec.schema)
         # By the key of the row. Removing an entry therefore works even if the function now gives another value.
         self._entry_of: dict[Any, tuple[Any, Any]] = {}
 
@@ -120,7 +121,8 @@ class LocalIndex:
         if isinstance(entry, str):
             self.faults[key] = entry
         elif entry is not None:
-            never_collect(entry[0])
+            if self._hides_entries:
+                never_collect(entry[0])
             self._entry_of[key] = entry[0]
             entries.restore_row(*entry)
             entries.size_bytes += ROW_BYTES + entry[1]
@@ -149,7 +151,8 @@ class LocalIndex:
                 on_progress()
             merged = merge(*runs)
             while part := list(islice(merged, SORTED_ROWS)):
-                never_collect_all(part, self.entries.key_codec.schema)
+                if self._hides_entries:
+                    never_collect_all(part, self.entries.key_codec.schema)
                 ordered.update(zip(part, map(sizes.__getitem__, part), strict=True))
                 self._entry_of.update([(entry[1], entry) for entry in part])
                 on_progress()
