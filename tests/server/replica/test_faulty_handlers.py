@@ -16,6 +16,7 @@ from tauraft.commands import Put
 from tauraft.errors import Shutdown
 from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.fsm.codecs.payloads import encode_message
+from tauraft.fsm.tables import PROGRESS_ROWS
 from tauraft.limits import SECOND_NS
 from tauraft.node.plugins import watchdog
 from tauraft.node.plugins.deaths import HandlerDeaths
@@ -264,6 +265,20 @@ def test_a_handler_is_not_stopped_in_a_debugger_or_in_taurafts_own_code(rig: Rig
     WORK["rye"] = lambda mill: rest()
     rig.run(Mill.grind("rye"))
     assert rig.sacks == ["rye"]
+
+
+def test_heartbeats_go_on_while_many_writes_are_rolled_back(rig: Rig) -> None:
+    calls: list[None] = []
+
+    def write_and_fail(mill: Mill) -> None:
+        for _ in range(3 * PROGRESS_ROWS):
+            mill.sacks[0] = "chaff"
+        rig.leader.machine.tables.on_progress = lambda: calls.append(None)
+        raise ValueError
+
+    WORK["stones"] = write_and_fail
+    rig.run(Mill.grind("stones"))
+    assert len(calls) >= 3
 
 
 def exhaust_memory(*arguments: object) -> None:
