@@ -126,4 +126,8 @@ class Fickle(FSM, name=FICKLE, version=1):
 
     @applies(LookAtTheClock)
     def look(self, command: LookAtTheClock, context: Context) -> None:
-        self.seen[context.revision % 10] = trio.current_time()
+        try:
+            now_s = trio.current_time()
+        except RuntimeError:  # at level 8, a new leader may call a handler in a helper thread
+            now_s = -1.0
+        self.seen[context.revision % 10] = now_s
