@@ -82,6 +82,20 @@ def test_renewals_wait_while_their_plugin_is_throttled_for_its_timers() -> None:
     assert not proposed(renewals(1, 3), queue)
 
 
+@pytest.mark.parametrize("is_throttled", [True, False], ids=["throttled", "after a slow handler"])
+def test_commands_that_were_not_proposed_wait_in_order_once_their_plugin_must(is_throttled: bool) -> None:
+    queue = ProposalQueue()
+    queue.add([*commands(1, 2), KEEPALIVE])
+    queue.not_proposed(queue.take(0))
+    if is_throttled:
+        queue.closed.add(Barrier.fsm)
+    else:
+        queue.must_wait = lambda item: item.session == 1
+    assert proposed(commands(1, 3)[2:], queue) == [KEEPALIVE]
+    queue.closed, queue.must_wait = set(), None
+    assert proposed([], queue) == commands(1, 3)
+
+
 @pytest.mark.parametrize("per_entry", [1, 30])
 def test_a_large_command_is_proposed_although_renewals_and_small_commands_keep_arriving(per_entry: int) -> None:
     queue, large = ProposalQueue(), Item(3, 1, 1, 0, bytes(BATCH_BYTES), Barrier())

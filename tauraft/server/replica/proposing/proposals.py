@@ -178,16 +178,22 @@ class ProposalQueue:
 
     def put_back(self, items: Sequence[Item]) -> None:
         """Queue commands that their entry had no time for, ahead of their own sessions' commands but of no others."""
-        returning = {item.session for item in items} - {0}
         # A command at the front of the whole queue was taken later, and must not overtake these.
-        overtaking = [item for item in self._first if item.session in returning]
-        if overtaking:
-            self._first = deque(item for item in self._first if item.session not in returning)
-        for item in reversed([*items, *overtaking]):
-            self._sessions.setdefault(item.session, deque()).appendleft(item)
-            self._bytes_of[item.session] = self._bytes_of.get(item.session, 0) + len(item.payload)
+        self._move_from_front({item.session for item in items} - {0})
+        self._prepend_to_sessions(items)
         self.count += len(items)
         self._bytes += _size_of(items)
+
+    def _move_from_front(self, sessions: set[int]) -> None:
+        """Move the commands of these sessions from the front of the whole queue to the front of their own queues."""
+        if moved := [item for item in self._first if item.session in sessions]:
+            self._first = deque(item for item in self._first if item.session not in sessions)
+            self._prepend_to_sessions(moved)
+
+    def _prepend_to_sessions(self, items: Sequence[Item]) -> None:
+        for item in reversed(items):
+            self._sessions.setdefault(item.session, deque()).appendleft(item)
+            self._bytes_of[item.session] = self._bytes_of.get(item.session, 0) + len(item.payload)
 
     def may_wait(self, time_ns: int) -> bool:
         """Return whether all queued commands can be delayed by ``time_ns``.
@@ -318,15 +324,16 @@ class ProposalQueue:
         cost_ns, turn, has_backlog, has_left = 0.0, 0, False, False
         sessions = self._sessions
         waiting: dict[int, deque[Item]] = {}  # sessions whose next command must wait; they keep their position
+        may_hold_back = bool(self.closed) or self.must_wait is not None
+        if may_hold_back and self._first:  # a command may have to wait only since it was first taken
+            self._move_from_front({item.session for item in self._first if item.session and self._is_held_back(item)})
         while (self._first or sessions) and len(batch) < MAX_BATCH_ITEMS:
             session = -1 if self._first else next(iter(sessions))
             queue = self._first or sessions[session]
             item = queue[0]
             cost = self._estimate_ns(item)
             is_of_many = session > 0 and len(queue) > many
-            is_closed = bool(self.closed) and session > 0 and self._is_closed(item)
-            if self.must_wait is not None and session >= 0:
-                is_closed = is_closed or self.must_wait(item)
+            is_closed = may_hold_back and session >= 0 and self._is_held_back(item)
             is_held = session > 0 and not may_be_heavy and (cost > SHARED_NS or is_of_many)
             fits = not batch or (size + len(item.payload) <= BATCH_BYTES and cost_ns + cost <= most_ns)
             if is_closed or is_held or (not fits and session >= 0 and cost > SHARED_NS):
@@ -365,13 +372,18 @@ class ProposalQueue:
         kind = type(item.message) if size <= SMALL_BYTES else _large_kind(item)
         return (self._cost_ns.get(kind) or _unknown_cost_ns(kind)) + size * BYTE_NS
 
+    def _is_held_back(self, item: Item) -> bool:
+        if self.closed and item.session and self._is_closed(item):
+            return True
+        return self.must_wait is not None and self.must_wait(item)
+
     def _is_closed(self, item: Item) -> bool:
         """Return whether ``item`` must wait because its plugin is throttled for having too many overdue timers.
 
         While any plugin is throttled, a command with nested parts waits too, because the parts may belong to any
-        plugin.
+        plugin. So does a command that must be decoded again.
         """
-        return item.message is not None and (item.message.fsm in self.closed or bool(item.message.encoded_parts))
+        return item.message is None or item.message.fsm in self.closed or bool(item.message.encoded_parts)
 
     def took(self, messages: Sequence[Message[Any] | None], began_ns: int, ended_ns: int, prepared_ns: int = 0) -> None:
         """Update the cost estimates after an entry with these ``messages`` was applied between the given times.
