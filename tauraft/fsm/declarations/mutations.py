@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import ChainMap, UserDict, UserList, defaultdict, deque
 from collections.abc import Iterable
-from contextlib import suppress
 from enum import Enum
 from functools import cached_property
 from itertools import chain, count, islice
@@ -16,12 +15,15 @@ from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, TypeAlias
 
 MAX_VALUES: Final = 10_000  # for each attribute; beyond this, a container is compared only by its length
-FEW_VALUES: Final = 8  # an attribute with no more values, such as an empty cache, is compared in every call
+# An attribute is compared in every call if it has few values, or is a short container of scalars, such as an empty cache.
+FEW_VALUES: Final = 4
+FEW_SCALARS: Final = 32
 # The others are paid from a budget of values, so that large constants cannot slow a plugin down.
 FIRST_BUDGET: Final = 100_000
 BUDGET_PER_CALL: Final = 1
 
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
+_are_scalars: Final = frozenset(_SCALARS).issuperset
 _COLLECTIONS: Final[tuple[Any, ...]] = (list, tuple, set, deque, bytearray)
 # For each attribute: the class that defines it or None for the instance, its name, its value, and the contents of a container.
 Sample: TypeAlias = list[tuple[type | None, str, object, list[object] | None]]
@@ -76,10 +78,16 @@ class MutationWatch:
     def _differs(self, value: object, contents: list[object]) -> bool:
         return (now := self._contents(value)) != contents and bool(now)
 
-    def _contents(self, value: object) -> list[object]:
-        with suppress(Exception):  # the value is unusual, or another thread is changing it
+    def _contents(self, value: Any) -> list[object]:
+        try:
+            kind = type(value)
+            if kind in (dict, list, set, tuple) and len(value) <= FEW_SCALARS:
+                items = [*value, *value.values()] if kind is dict else [*value]
+                if _are_scalars(map(type, items)):
+                    return [kind, items]
             return self._flatten(value)
-        return []
+        except Exception:  # the value is unusual, or another thread is changing it
+            return []
 
     def _flatten(self, value: object) -> list[object]:
         """Return the scalars inside ``value``, and the type in place of each other object."""
