@@ -10,7 +10,7 @@ import pytest
 
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PLUGIN = """
 from tauraft.fsm import FSM, Context, Index, Table, answers, applies

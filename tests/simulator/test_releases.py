@@ -15,6 +15,7 @@ from tauraft.errors import InvalidCommand, PluginMissing, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Transaction
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import World
 from tests.primitives.harness import Harness
 
@@ -56,6 +57,8 @@ class NewNotes(FSM, name=NAME, version=1):
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation
 async def test_a_new_field_is_used_once_every_member_knows_it(world: World, seed: int) -> None:
+    for node in world.nodes:
+        node.newest_level = levels.LOGS_EFFECTS - 1  # at later levels, only the leader reads the command
     world.plugins = (OldNotes,)
     world.start_all()
     await world.wait_for_leader()

@@ -13,8 +13,9 @@ from random import Random
 import pytest
 
 from tauraft.core.messages import SnapshotMeta
-from tauraft.errors import CommandFailed, PluginMissing
+from tauraft.errors import CommandFailed, PluginMissing, Refused
 from tauraft.fsm import FSM, Command, FrozenMap, Table, applies
+from tauraft.fsm.tables.kept import UNREADABLE
 from tauraft.protocol.system import Activate
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
@@ -113,14 +114,13 @@ def test_a_member_with_an_incompatible_package_cannot_stop_the_others():
     assert replica.machine.system.schemas[NAME].schema == description(good.Things).schema
 
 
-def test_a_post_init_that_would_change_stored_rows_is_refused():
+def test_an_added_post_init_does_not_change_stored_rows():
     def shout(self):
         object.__setattr__(self, "text", self.text.upper())
 
     before = record("Note", ("text", str))
     after = record("Note", ("text", str), namespace={"__post_init__": shout})
-    with pytest.raises(PluginMissing, match="a different value from the one that was stored"):
-        restarted(running(plugin_of(before), before("quiet")), plugin_of(after))
+    assert restarted(running(plugin_of(before), before("quiet")), plugin_of(after)).text == "quiet"
 
 
 def test_a_message_that_refuses_what_is_in_the_log_is_named_as_the_cause():
@@ -296,6 +296,10 @@ def outcomes_of_a_change(seed):
         assert means_the_same(value, restarted(replica, new)), f"seed {seed}"
         yield "package accepted"
     except PluginMissing:
+        yield "package refused"
+    except Refused as refusal:  # the change looks like a rollback, so only the read of such a row fails
+        if refusal.code != UNREADABLE:
+            raise
         yield "package refused"
     replica.system(Activate(NAME, 2, replica.registry.digest_of(NAME, 2)))
     assert means_the_same(value, replica.query(old.Get())), f"seed {seed}"
