@@ -4,6 +4,7 @@ import pytest
 
 from tauraft.fsm.packing import unpack_bytes
 from tauraft.server.administration import report
+from tauraft.server.replica.maintenance.periodic import Upkeep
 from tauraft.server.state_machine import levels
 from tauraft.testing.rolling_upgrade import UpgradeFailed
 from tests.simulator.rollout.releases import NAME, deploy, release, start
@@ -60,16 +61,16 @@ async def test_a_second_canary_cannot_give_a_new_field_another_meaning(world):
 
 
 @pytest.mark.simulation(seed=0, replicas=1)
-async def test_an_overdue_timer_waits_until_the_cluster_has_accepted_the_new_declarations(world):
+async def test_an_overdue_timer_waits_until_the_cluster_has_accepted_the_new_declarations(world, monkeypatch):
     (node,) = await start(world)
     async with world.client() as client:
         await client.submit(release().remind_later("a"))
     await node.kill()
+    monkeypatch.setattr(Upkeep, "_due_descriptions", lambda self: [])  # The periodic check may always come too late.
     node.plugins, stored = [release("discount")], []
     node.start()
     await world.wait_until(lambda: node.is_up)
     replica = node.replica
-    replica.upkeep._due_descriptions = list  # The periodic check may always come too late.
     replica.machine.on_changes.append(
         lambda frames: (
             replica.machine._fsms[NAME].reminded
