@@ -126,6 +126,8 @@ def _items_over(schema: Schema, new: list[Any], old: list[Any]) -> list[Any]:
     fields has gone and an unrelated one has come, the handler may have rebuilt the former, so this raises ``WouldErase``.
     """
     old_forms, new_forms = list(map(pack_bytes, old)), list(map(pack_bytes, new))
+    if len(old) == len(new) and new_forms == [_known_part(schema, item) for item in old]:
+        return old  # all items were rebuilt, and only their order tells equal ones apart
     gone: dict[bytes, list[Any]] = {}
     for place in _places_beyond(old_forms, new_forms):
         if has_unknown_fields(schema, old[place]):

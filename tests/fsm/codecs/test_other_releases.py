@@ -51,7 +51,7 @@ def agrees(seen, written):
     return seen.value == written.value if isinstance(written, Enum) else repr(seen) == repr(written)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(8))
 def test_a_row_of_another_release_encodes_to_its_stored_bytes_and_is_never_misread(seed):
     outcomes = Counter()
     for writer, reader, values in exchanges(seed):
@@ -65,7 +65,7 @@ def test_a_row_of_another_release_encodes_to_its_stored_bytes_and_is_never_misre
     assert len(outcomes) == 3
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(8))
 def test_a_row_that_older_code_writes_back_or_rebuilds_keeps_its_unknown_fields(seed):
     checked = 0
     for writer, reader, values in exchanges(seed):
