@@ -1,6 +1,7 @@
 """Reads and writes the file in which a node keeps what its log does not yet say about the entries that it has applied.
 
-The file is not synced, and one that is missing or damaged counts as empty. ``replay_check`` decides what goes into it.
+It is written only below level 8. The file is not synced, and one that is missing or damaged counts as empty.
+``replay_check`` decides what goes into it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tauraft.fsm.declarations.attributes import all_tables
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.server.state_machine import Machine, Receipt, levels
+from tauraft.server.state_machine import Machine, Receipt
 from tauraft.storage.file_system import File, FileSystem, read_checked, with_checksum
 from tauraft.storage.log_store import LogStore
 from tauraft.util.logs import get_logger
@@ -39,14 +40,11 @@ class SavedDigests(NamedTuple):
         sums = machine.row_digests().items()
         digests = [[name, total.to_bytes(DIGEST_BYTES)] for name, total in sums if name != SYSTEM]
         # The digests leave out the rows that a migration has staged (SAFETY 94).
-        has_whole = machine.receipts.third_party and not machine.paused and machine.level < levels.LOGS_EFFECTS
-        whole = whole_digest(machine) if has_whole else b""
+        whole = whole_digest(machine) if machine.receipts.third_party and not machine.paused else b""
         return cls(machine.applied_index, digests, machine.revision, whole=whole)
 
     @classmethod
     def of_third_party(cls, machine: Machine) -> SavedDigests:
-        if machine.level >= levels.LOGS_EFFECTS:  # no receipt shows what a migration has written to other plugins
-            return cls.of_all(machine)
         machine.tables.fold(machine.tables.stale_rows)
         digests = [
             [fsm.fsm_name, sum([table.digest for table in all_tables(fsm)]).to_bytes(DIGEST_BYTES)]

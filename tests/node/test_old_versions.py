@@ -65,7 +65,10 @@ def test_a_migration_that_is_edited_before_its_snapshot_is_refused(start, monkey
         cluster.kv.put("later", b"")
     with monkeypatch.context() as patch:
         patch.setattr(Edited, "upgrade", lambda self, old, context: self.sums.__setitem__("a", 8))
-        with pytest.raises(tauraft.PluginMissing, match=f"Either a migration of {NAME}"), start(TallyV1, Edited):
+        with (
+            pytest.raises(tauraft.PluginMissing, match=f"the rows that the migration of {NAME} wrote"),
+            start(TallyV1, Edited),
+        ):
             pass
     with start(TallyV1, Edited) as cluster:
         assert cluster.submit(Add("a")) == 8

@@ -1,4 +1,4 @@
-"""Pins the bounds of the window in which one plugin's divergence can affect another's write (docs/reference/guarantees.md)."""
+"""Pins the bounds of the window in which, below level 8, one plugin's divergence can affect another's write."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ class Collect(Command[None], fsm="test.reports"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("free_bytes", "wait_s", "fits"), [(100_000, 0, True), (30_000, 3, False)])
+@pytest.mark.usefixtures("before_effects")
 def test_a_write_below_the_quota_or_after_the_window_has_one_outcome(free_bytes: int, wait_s: int, fits: bool) -> None:
     calls = count()
 

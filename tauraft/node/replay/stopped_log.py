@@ -2,7 +2,7 @@
 
 Below level 8, the log has commands but no answers. The evidence is that of an ordinary start (docs/internals/replays.md):
 receipts, saved digests, and the ids of the sessions that sent the commands. From level 8 on, only a migration needs
-third-party code, so other entries are exact if the earlier ones were. ``tauraft recover`` reports what this module finds,
+third-party code, and its switch has a checksum of the result. ``tauraft recover`` reports what this module finds,
 and ``tauraft reset-plugin`` refuses to go on (docs/internals/new-clusters.md).
 """
 
@@ -17,7 +17,8 @@ from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.packing import unpack_bytes
 from tauraft.node.evidence_file import SavedDigests, SavedEvidence
 from tauraft.protocol import AnswerKind
-from tauraft.server.replica import SnapshotMover, entries_after, versions_of
+from tauraft.protocol.system import Activate
+from tauraft.server.replica import SnapshotMover, entries_after
 from tauraft.server.state_machine import Machine, UnopenedSessions, levels, receipts_in
 from tauraft.storage.log_store import LogStore
 from tauraft.util.names import SYSTEM
@@ -85,18 +86,14 @@ class StoppedLog:
         sessions = UnopenedSessions(machine.revision)
         for entry in entries_after(self._log, start):
             commands_before, has_receipt = machine.user_commands, entry.index in machine.receipts.expected
-            is_old, versions = machine.level < levels.LOGS_EFFECTS, versions_of(machine)
+            is_old = machine.level < levels.LOGS_EFFECTS
             if entry.kind is EntryKind.BATCH:
                 self._apply(entry, sessions, may_differ=is_old or self._is_in_doubt)
             else:
                 machine.skip(entry.index, entry.term)
                 machine.membership = membership_after(machine.membership, entry)
-            is_switch = not is_old and any(
-                0 < versions.get(name, 0) < now for name, now in versions_of(machine).items()
-            )
             self._has_other_code |= has_other_code() or bool(self.changed)
-            ran_commands = is_old and machine.user_commands != commands_before
-            self._check(lacks_receipt=is_switch or (ran_commands and not has_receipt))
+            self._check(lacks_receipt=is_old and not has_receipt and machine.user_commands != commands_before)
             yield entry
 
     @property
@@ -105,6 +102,8 @@ class StoppedLog:
 
     def _apply(self, entry: Entry, sessions: UnopenedSessions, *, may_differ: bool) -> None:
         machine = self.machine
+        if machine.conversion.row is None and _has_checked_switch(machine, entry):  # its migration was given up
+            self.unchecked_from = self.unchecked_from or entry.index
         outcomes, events = machine.apply(entry)
         if (difference := machine.receipts.difference) is not None:
             self.changed.add(difference.what, difference.index)
@@ -122,18 +121,14 @@ class StoppedLog:
     def _check(self, *, lacks_receipt: bool) -> None:
         """Check the entry that was applied last. Pass whether it ran commands for which there is no receipt."""
         machine, saved = self.machine, self._saved
-        is_switch_checked = False
         if machine.applied_index == saved.of_third_party.entry:
-            is_switch_checked = (
-                machine.level >= levels.LOGS_EFFECTS and machine.revision == saved.of_third_party.revision
-            )
             self._compare(saved.of_third_party, SavedDigests.of_third_party(machine))
         if machine.applied_index == saved.of_all.entry:
             self._compare(saved.of_all, SavedDigests.of_all(machine))
             self.unchecked_from = 0
             if not self.differing:
                 self._failed, self._matched_at = Tally(), machine.applied_index
-        elif self._has_other_code and lacks_receipt and not is_switch_checked:
+        elif self._has_other_code and lacks_receipt:
             self.unchecked_from = self.unchecked_from or machine.applied_index
 
     def _compare(self, saved: SavedDigests, now: SavedDigests) -> None:
@@ -170,6 +165,13 @@ class StoppedLog:
         if self._failed and (self._has_other_code or self.lost):
             found.append(f"these commands failed in the replay, and may have succeeded originally: {self._failed}.")
         return found
+
+
+def _has_checked_switch(machine: Machine, entry: Entry) -> bool:
+    """Return whether ``entry`` switches a plugin to its next version, and has a checksum of the result."""
+    items = machine.batch_of(entry).items if Activate.tag.encode() in entry.data else ()
+    commands = (machine.registry.decode(payload) for session, _, _, _, payload, *_ in items if not session)
+    return any(isinstance(command, Activate) and command.rehearsed for command in commands)
 
 
 def continues_from(log: LogStore, index: int, term: int) -> bool:

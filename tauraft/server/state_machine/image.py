@@ -253,8 +253,6 @@ class ImageReader:
                     self._hashes_left_out += rows_hash(table, keys, values)
                 elif table not in self._known and table.endswith(STAGED):
                     raise _other_migration(*self._header.active[-1][:2], self._header.active[-1][3])
-                elif table not in self._known and self._registry.rebuilds_indexes and "." in table.rpartition("/")[2]:
-                    self._hashes_left_out += rows_hash(table, keys, values)  # the entries of a removed index
                 elif table not in self._known and (
                     isinstance(fsm, Unknown) or (fsm and is_editable(owner, self._level))
                 ):
@@ -339,17 +337,12 @@ class ImageReader:
                 f"the row class of {table} in this process rejects a stored row ({type(error).__name__}: {error}). "
                 f"{self._advice_for_rejected_row(table, fsm)}",
                 package=self._registry.package_of(fsm.fsm_name, fsm.version),
-                misreads_data=True,
             ) from error
 
     def _advice_for_rejected_row(self, table: str, fsm: FSM) -> str:
         stored = self._schemas.get(fsm.fsm_name)
         if stored and (lacking := omission(stored, schema_bytes(type(fsm)), table.rpartition("/")[2])):
-            return (
-                f"In this process, {lacking}. Run the code that wrote the row, and make the change or the rollback in a "
-                f"new version {fsm.version + 1} of the plugin. Only on a sole member that was closed cleanly is it enough "
-                "to copy that declaration into this code"
-            )
+            return f"In this process, {lacking}. Run the code that wrote the row until the cluster has reached level 8"
         return (
             "The class was probably edited after the row was stored. Undo the edit to that class, make the change "
             f"in a new version {fsm.version + 1} of the plugin instead, and start again"

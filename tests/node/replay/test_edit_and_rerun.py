@@ -3,7 +3,7 @@
 import pytest
 
 from tauraft.node import evidence_file
-from tests.node.replay.authors import NEW_PRICE, NEW_QUERY, REWORDED, Author
+from tests.node.replay.authors import LOG, NEW_PRICE, NEW_QUERY, NEW_TABLE, REWORDED, Author
 
 pytestmark = pytest.mark.slow
 
@@ -18,6 +18,19 @@ def test_an_edited_body_applies_only_to_new_commands(author, caplog):
     assert author.reserve("b", *NEW_PRICE) == (10, 20)
     assert author.reserve("c") == (10, 20, 10)
     assert "acme.seats" not in caplog.text
+
+
+def test_everyday_edits_of_declarations_keep_the_rows(author):
+    author.reserve("a")
+    for edit in [
+        ("seat.row)", "-seat.row)"),
+        (LOG, LOG + '    by_name: Index[str, int, str] = Index("log", lambda name: name)\n'),
+        NEW_TABLE,
+        NEW_QUERY,
+        ("row: int = 1", 'row: int = 1\n    note: str = ""'),
+        (),
+    ]:
+        assert author.reserve("b", *edit) == (10, 10)
 
 
 def test_an_edit_that_would_misread_data_is_refused_and_touches_nothing(author):

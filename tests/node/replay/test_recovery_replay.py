@@ -11,6 +11,7 @@ from tauraft.cli.main import root
 from tauraft.commands import Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, session_ended
 from tauraft.node.evidence_file import FILE as DIGESTS
+from tauraft.server.replica.maintenance.migrator import Migrator
 from tauraft.server.replica.maintenance.old_versions import OldVersions
 from tauraft.server.replica.snapshots.compaction import Compaction
 from tests.fsm.plugins_of import NAME, message
@@ -235,19 +236,24 @@ def test_a_recovery_of_effects_keeps_every_write_and_has_no_warning(operator, mo
         assert cluster.query(Rows()) == (() if options == WITHOUT else ("ended", "nested a", "nested b"))
 
 
-@pytest.mark.parametrize("has_digests", [True, False])
-def test_leaving_out_a_plugin_just_after_its_migration_is_checked_or_reported(operator, monkeypatch, has_digests):
-    entries = work_with_effects(operator)
+@pytest.mark.parametrize(("snapshot", "text"), [(False, "the migration of acme.things"), (True, "cannot be checked")])
+def test_leaving_out_a_plugin_reports_what_its_last_migration_wrote(operator, monkeypatch, snapshot, text):
+    class Noting(Things, name=NAME, version=2):
+        def upgrade(self, old, context):
+            self.rows["upgraded"] = context.new_revision()
+
+    entries, may_switch, step = work_with_effects(operator), [], Migrator.step
+    monkeypatch.setattr(Migrator, "step", lambda self: bool(may_switch) and step(self))
     monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)
     monkeypatch.setattr(Compaction, "take_last", AsyncMock())  # as after a kill
-    with operator.start(Things, ThingsAgain) as cluster:
+    with operator.start(Things, Noting) as cluster:
+        wait_until(lambda: cluster._host.replica.machine.paused, "the migration")
+        if snapshot:
+            cluster.snapshot()
+        may_switch.append(True)
+        cluster.counter("wakes the leader").add()
         wait_until(lambda: cluster.status().plugins[NAME] == 2, "the upgrade")
-        cluster.submit(Work(0, ""))
-    if not has_digests:
-        operator.lose_digests()
-    assert ["cannot be checked" in text for text in operator.recover(*WITHOUT)["warnings"]] == [True] * (
-        not has_digests
-    )
+    assert text in " ".join(operator.recover(*WITHOUT)["warnings"])
     with operator.start() as cluster:
         assert list(cluster.kv.items("")) == entries
 
