@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from tauraft.commands import Get, Put
+from tauraft.server.replica.proposing.preparing import COMMIT_WINDOW_NS
 from tauraft.server.state_machine import PIECE_BYTES, decode_batch
 from tests.server.state_machine.effects.shop import NAME, Shop
 from tests.simulator.helpers import started
@@ -17,6 +18,7 @@ async def start(world, *, is_far=False):
         node.is_far = is_far
     leader, *_ = await started(world)
     world.calm_links()
+    await trio.sleep(COMMIT_WINDOW_NS / 1e9 if is_far else 0)
     return leader
 
 
