@@ -110,9 +110,12 @@ class Customers:
         for index, groups in release.indexes.items():
             for group in range(groups):
                 self._check_lookup(index, group, await client.query(code.Shop.look_up(index, group, True)), now_s)
-        for step in self._order, self._touch, self._call_method:
-            await step(client, Random(0), release, code)
         assert await client.query(code.Shop.waiting()) == 0, "the shop still has the tickets of callers that have left"
+
+    async def write_once_more(self, client: SimulatedClient) -> None:
+        """Make each kind of change with the last release. None of them may fail."""
+        for step in self._order, self._touch, self._call_method:
+            await step(client, Random(0), self._releases[-1], self._modules[-1])
 
     def _choose(self, random: Random) -> tuple[Release, Any]:
         number = random.choice((self.newest, self.newest, max(0, self.newest - 1), random.randint(0, self.newest)))

@@ -31,7 +31,7 @@ from tests.simulator.chaos.programs import containing_background_work
 from tests.simulator.chaos.reach import Call, Mechanism, counting
 from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.runs import PEACE_S, ROUNDS, Outcome
-from tests.simulator.chaos.scale import mix_loading, scaled_down
+from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.workload import Workload
 
 FAULTS: Final = (
@@ -62,7 +62,7 @@ def play_edits(
     lowered = scaled_down(Random(f"thresholds of edits {seed}"), has_small_pieces=_has_small_pieces(seed))
     try:
         with lowered, containing_background_work(), checking_cluster_time(), checking_effects(), counted as reached:
-            run_world(seed, story, replicas=Random(f"replicas of {seed}").choices((1, 3, 5), (1, 8, 1))[0])
+            run_world(seed, story, replicas=Random(f"replicas of {seed}").choices((1, 3, 5), (2, 17, 1))[0])
     except SeedFailed as failed:
         options = "".join(f" --only {edit}" for edit in edits if tuple(edits) != EDITS)
         command = f"python -m tests.simulator.chaos {seed} --edits --rounds {rounds}{options}"
@@ -88,7 +88,7 @@ class _Run:
         self._releases = draw_releases(self._fork(), count, edits)
         modules = [release.build(self._fork()) for release in self._releases]
         self._shops = [module.Shop for module in modules]
-        self._workload = Workload(world, think_s=1.0)
+        self._workload = Workload(world, think_s=1.5)
         self._customers = Customers(self._workload, self._releases, modules)
         crashes = [*CRASHES, *["depose_between_pieces"] * 4 * _has_small_pieces(world.seed)]
         self._faults, self._crashes = Nemesis(world, self._fork(), FAULTS), Nemesis(world, self._fork(), crashes)
@@ -99,7 +99,7 @@ class _Run:
         are_far = self._random.random() < 0.4  # the leader then prepares several entries at once
         for node in world.nodes:
             node.plugins, node.newest_level, node.is_far = self._shops[:1], newest_level, are_far
-        mix_loading(world)
+            node.loads_lazily = True
         world.calm_links()
 
     async def play(self) -> Outcome:
@@ -218,10 +218,12 @@ class _Run:
 
     async def _judge(self) -> None:
         await self._world.wait_for_leader()
+        await trio.sleep(TIMERS_S)
         for node in self._world.nodes:
-            await trio.sleep(TIMERS_S)
             async with self._world.client(host=node) as client:
                 with trio.fail_after(PEACE_S):
                     await client.opened()
                     await self._customers.judge(client)
+                    if node is self._world.nodes[-1]:
+                        await self._customers.write_once_more(client)
         self._world.observe()
