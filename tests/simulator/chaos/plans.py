@@ -9,6 +9,7 @@ from typing import Final, Literal, TypeAlias
 
 from tauraft.limits import KIB
 from tauraft.records import dataclass
+from tests.simulator.chaos.checkers.effects import STRIDE
 from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, portion_of
 from tests.simulator.chaos.tally import RELEASES
 
@@ -59,6 +60,7 @@ class Plan:
         portion: Unless it is 0, sessions are cleaned up in portions of this size, and ``hoarders.py`` needs several.
         loses_a_founder: Whether one founder stays away until the others serve.
         has_small_pieces: Whether effects are cut into pieces of a few hundred bytes.
+        effects_stride: The distance between the log entries whose effects are checked (``checkers/effects.py``).
     """
 
     replicas: int
@@ -90,6 +92,7 @@ class Plan:
     portion: int = 0
     loses_a_founder: bool = False
     has_small_pieces: bool = False
+    effects_stride: int = STRIDE
 
     @property
     def starts_anew(self) -> bool:

@@ -117,8 +117,9 @@ def play(
         has_small_pieces=plan.has_small_pieces,
         portion=plan.portion,
     )
+    effects = checking_effects(stride=plan.effects_stride, diverging=[FICKLE])
     try:
-        with lowered, containing_background_work(), checking_receipts(), checking_effects(diverging=[FICKLE]):
+        with lowered, containing_background_work(), checking_receipts(), effects:
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed, cron_logs)

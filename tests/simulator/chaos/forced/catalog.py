@@ -71,7 +71,7 @@ _PLANS: Final = (
     ForcedPlan("quota", _PLAIN, (state.fill_the_quota,)),
     ForcedPlan(
         "prepared-entries",
-        _PLAIN,
+        replace(_PLAIN, effects_stride=1),
         (
             effects.overlap_prepared_entries,
             effects.depose_a_leader_between_pieces,
