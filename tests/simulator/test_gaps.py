@@ -72,9 +72,14 @@ class Site:
         return [tick.finished.timestamp() for tick in ticks.values() if tick.finished]
 
 
-def play(story: Callable[[Site], Awaitable[None]], replicas: int = 3, level: int = levels.NEWEST) -> None:
+def play(
+    story: Callable[[Site], Awaitable[None]],
+    replicas: int = 3,
+    level: int = levels.NEWEST,
+    plugins: Sequence[object] = (Auctions,),
+) -> None:
     async def start(world: World) -> None:
-        world.plugins = [Auctions]
+        world.plugins = plugins
         for node in world.nodes:
             node.newest_level, node.clock.wall_offset_s = level, 10
         world.start_all()
@@ -121,7 +126,7 @@ def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -
             apply(applying, entries)
         await site.until_catching_up()
 
-    play(story)
+    play(story, plugins=())  # beside a third-party plugin, a new leader always applies its log before it proposes
 
 
 @pytest.mark.parametrize("gap_s", [0, WEEKEND_S])
@@ -139,7 +144,7 @@ def test_a_new_leader_that_has_not_heard_the_voters_clocks_sees_a_gap_by_its_own
                 await node.kill()
         site.world.start_all()
 
-    play(story)
+    play(story, plugins=())  # beside a third-party plugin, a new leader always applies its log before it proposes
 
 
 def test_a_burst_that_begins_on_time_is_no_gap_however_long_it_takes() -> None:
