@@ -319,7 +319,8 @@ class ImageReader:
             name = schemas.key_codec.decode(key)
             if name in self._fsms and not isinstance(self._fsms[name], Unknown):
                 stored = schemas.row_codec.decode(row)
-                self._registry.must_match(name, stored)
+                is_alone = len(self._meta.membership.all_members()) == 1 and is_editable(name, self._level)
+                self._registry.must_match(name, stored, is_alone=is_alone)
                 self._schemas[name] = stored.schema
                 for table in lacking_tables(self._fsms[name], stored.schema) if is_editable(name, self._level) else ():
                     self._add_undeclared(table)

@@ -37,7 +37,6 @@ def test_an_edit_that_would_misread_data_is_refused_and_touches_nothing(author):
     author.reserve("a")
     before = author.stored()
     for *edit, reason in [
-        ("fee: int = 0", "fee: int = 5", "was 0 and is now 5"),
         ("price: int", "cost: int", "was 'price' and is now 'cost'"),
         ("Table[int, str]", "Table[int, bytes]", "was str and is now bytes"),
         ("row: int = 1", "row: int = 2", "was 1 and is now 2"),
@@ -45,6 +44,14 @@ def test_an_edit_that_would_misread_data_is_refused_and_touches_nothing(author):
         refusal = author.refusal(*edit)
         assert reason in refusal and "reset-plugin" in refusal
     assert author.stored() == before
+
+
+def test_a_changed_default_of_a_pending_timer_is_refused_at_each_start(author):
+    author.reserve("a")
+    for _ in range(2):
+        refusal = author.refusal("fee: int = 0", "fee: int = 5")
+        assert "(timers: 1)" in refusal and "was 0 and is now 5" in refusal and "reset-plugin" in refusal
+    author.reserve("b")
 
 
 def test_history_and_watches_reach_back_across_edits(author):

@@ -73,6 +73,12 @@ EDITS = {
     "note": [("    # fields", "    note: str = ''")],
     "weight": [("    # fields", "    weight: int = 0")],
     "other default": [("price: int = 100", "price: int = 200")],
+    "new name": [("orders: Table", "sales: Table"), ("self.orders[name] =", "self.sales[name] =")],
+    "sales": [("    # tables", "    sales: Table[str, Order]")],
+    "other timer": [
+        ("def remind(self, context: Context, name: str", "def remind(self, context: Context, name: str, times: int"),
+        ("Orders.remind(name)", "Orders.remind(name, 1)"),
+    ],
     "other answer": [("= 100) -> int", "= 100) -> str"), ("return price", "return str(price)")],
 }  # fmt: skip
 

@@ -1,6 +1,7 @@
 """Tests which edits of a plugin a member accepts. Covers: SAFETY 117."""
 
 import pytest
+import trio
 
 from tauraft.fsm.packing import unpack_bytes
 from tauraft.server.administration import report
@@ -50,6 +51,67 @@ async def test_an_edit_that_would_misread_calls_or_answers_is_refused(world, edi
     *_, last = await start(world)
     with pytest.raises(UpgradeFailed, match=reason):
         await deploy(last, edit)
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_a_sole_member_accepts_other_signatures_and_stores_them(world, has_snapshot):
+    (node,) = await start(world)
+    for edits, answer in [(["other default"], 200), (["other answer"], "100"), (["other timer"], 100), ([], 100)]:
+        if has_snapshot:
+            await node.administration.call("snapshot", {})
+        await deploy(node, *edits)
+        async with world.client() as client:
+            assert await client.submit(release(*edits).order("a")) == answer
+        machine = node.replica.machine
+        machine.registry.must_match(NAME, machine.system.schemas[NAME])  # as a member that joins now does
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_a_sole_member_refuses_another_signature_until_its_timers_are_gone(world):
+    (node,) = await start(world)
+    async with world.client() as client:
+        await client.submit(release().remind_later("a"))
+    with pytest.raises(
+        UpgradeFailed, match=r"stores calls of it \(timers: 1\): command remind has the new field 'times'"
+    ):
+        await deploy(node, "other timer")
+    await deploy(node)
+    async with world.client() as client:
+        await client.submit(release().forget("a"))
+    await deploy(node, "other timer")
+    async with world.client() as client:
+        await client.submit(release("other timer").remind("a", 2))
+
+
+async def test_a_renamed_table_is_refused_unless_a_release_has_had_both(world):
+    *_, last = await start(world)
+    async with world.client() as client:
+        await client.submit(release().order("a"))
+    with pytest.raises(UpgradeFailed, match=r"the table orders of acme\.orders seems to have been renamed to sales"):
+        await deploy(last, "new name")
+    await deploy(last, "sales")
+    await world.wait_until(lambda: world.leader is last)
+    await deploy(last, "new name")
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_a_leader_that_refuses_an_edit_stores_nothing_of_it(world):
+    (node,) = await start(world)
+    async with world.client() as client:
+        await client.submit(release().order("a"))
+    for _ in range(2):
+        with pytest.raises(UpgradeFailed, match="renamed to sales"):
+            await deploy(node, "new name")
+        await trio.sleep(5)
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_an_empty_table_may_be_renamed(world):
+    (node,) = await start(world)
+    await deploy(node, "new name")
+    async with world.client() as client:
+        assert await client.submit(release("new name").order("a")) == 100
 
 
 async def test_a_second_canary_cannot_give_a_new_field_another_meaning(world):

@@ -23,6 +23,17 @@ def lacking_tables(fsm: FSM, schema: bytes) -> list[str]:
     return [f"{fsm.fsm_name}/{name}" for name in names if name not in fsm.table_hints]
 
 
+def renamed_table(
+    name: str, stored: bytes, release: bytes, tables: Iterable[Table[Any, Any]]
+) -> tuple[str, str] | None:
+    """Return a table with rows that the plugin's ``release`` lacks, and a table of the same types that it adds."""
+    before, after = _table_types(stored), _table_types(release)
+    lacking = [_name_of(table) for table in tables if not table.is_declared and table.owner == name and table.rows]
+    return next(
+        ((old, new) for old in lacking for new in after if new not in before and after[new] == before.get(old)), None
+    )
+
+
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
     """Return the plugin's undeclared tables that have rows, and that the version ``new`` does not drop."""
     return [
@@ -54,6 +65,15 @@ def table_warnings(fsms: Iterable[FSM], tables: Iterable[Table[Any, Any]]) -> It
                 f"row{'s' * (count != 1)} unread. If the table is new, deploy its code here. If it was removed for good, "
                 f"delete the rows with drops=({name!r},) in a new version {versions[table.owner] + 1} of the plugin"
             )
+
+
+def _table_types(schema: bytes) -> dict[str, object]:
+    parts = unpack_bytes(schema)
+    return {
+        part.removeprefix("table "): (parts[f"key of {part}"], parts[part])
+        for part in parts
+        if part.startswith("table ")
+    }
 
 
 def _name_of(table: Table[Any, Any]) -> str:

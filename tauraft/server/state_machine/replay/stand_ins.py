@@ -44,9 +44,9 @@ class LenientRegistry(Registry):
     def can_run(self, name: str, version: int, digest: bytes) -> bool:
         return name in self.names or (name, version) in self.awaited or super().can_run(name, version, digest)
 
-    def must_match(self, name: str, stored: StoredSchema) -> None:
+    def must_match(self, name: str, stored: StoredSchema, *, is_alone: bool = False) -> None:
         if name not in self.names:
-            super().must_match(name, stored)
+            super().must_match(name, stored, is_alone=is_alone)
 
     def make(self, name: str, version: int) -> FSM:
         if name in self.names and not (self.runs_edited and self.has(name, version)):

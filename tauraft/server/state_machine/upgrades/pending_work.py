@@ -52,17 +52,30 @@ def check_commands(new: FSM, old: FSM, system: System, sessions: Sessions, regis
     for table in (system.timers, system.wall_timers):
         timers = [row for row in dict.values(table.rows) if row.payload.startswith(starts)]
         found.update((names_of(row.payload)[1], "timers") for row in timers)
-    stored = [one for session in sessions for one in commands_of(session, registry)]
-    stored += [(one.payload, "queue items") for row in system.attachments.values() for one in row]
-    for calls in (system.missed_calls, system.postponed_calls):
-        stored += [(call.payload, "withdrawals") for call in calls.values() if call.payload]
-    for payload, what in stored:
+    for payload, what in _commands_apart_from_timers(system, sessions, registry):
         fsm, tag = names_of(payload)
         if fsm == name and tag in removed:
             found[tag, what] += 1
     if found:
         listed = ", ".join(f"{tag} ({what}: {count})" for (tag, what), count in sorted(found.items()))
         raise NotYet(f"it has no handler for commands that are in flight: {listed}; keep those handlers, or wait")
+
+
+def uses_of(name: str, tag: str, system: System, sessions: Sessions, registry: Registry) -> str:
+    """Count the stored commands of this plugin and tag, as in "timers: 2". Return an empty string if there are none."""
+    start = pack_bytes([name, tag, {}])[:-1]  # The command may also be a part of another, such as a transaction.
+    stored = [(row.payload, "timers") for table in (system.timers, system.wall_timers) for row in table.values()]
+    stored += _commands_apart_from_timers(system, sessions, registry)
+    found = Counter(what for payload, what in stored if start in payload)
+    return ", ".join(f"{what}: {count}" for what, count in sorted(found.items()))
+
+
+def _commands_apart_from_timers(system: System, sessions: Sessions, registry: Registry) -> list[tuple[bytes, str]]:
+    stored = [one for session in sessions for one in commands_of(session, registry)]
+    stored += [(one.payload, "queue items") for row in system.attachments.values() for one in row]
+    for calls in (system.missed_calls, system.postponed_calls):
+        stored += [(call.payload, "withdrawals") for call in calls.values() if call.payload]
+    return stored
 
 
 def commands_of(session: Session, registry: Registry) -> Iterator[tuple[bytes, str]]:
