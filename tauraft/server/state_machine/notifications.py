@@ -125,9 +125,14 @@ class Notifications:
 
     def tell_missed(self, fsm: FSM) -> None:
         """Deliver the notifications that a plugin missed while it was suspended, and reschedule its overdue timers."""
-        name = fsm.fsm_name
+        self.make_missed_calls(fsm.fsm_name)
+        self.unpark(fsm.fsm_name)
+
+    def make_missed_calls(self, name: str) -> None:
         for place, call in [(place, call) for place, call in self._system.missed_calls.items() if call.fsm == name]:
             self._make_missed(place, call)
+
+    def unpark(self, name: str) -> None:
         self._runner.in_own_scope(lambda: self._postponed.unpark(name))
 
     def retriable(self) -> list[tuple[int, MissedCall]]:

@@ -58,6 +58,7 @@ from tauraft.server.state_machine.sessions.places import Lines
 from tauraft.server.state_machine.sessions.store import Sender, Sessions
 from tauraft.server.state_machine.tables import QuotaRow, System
 from tauraft.server.state_machine.timers import Timers, resumes_by_itself
+from tauraft.server.state_machine.upgrades.plugin_schemas import is_editable
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.types import Sample
 from tauraft.util.names import SYSTEM, is_bundled
@@ -299,9 +300,11 @@ class Runner:
 
     def _must_wait_for_calls(self) -> bool:
         calls = self.system.postponed_calls.rows
-        if calls and self.system.migrations[self.paused].postponed is None:
+        if self.system.migrations[self.paused].postponed is None:
             return not all(call.is_harmless for call in dict.values(calls))
-        return bool(calls)  # the rows change while the plugin catches up, so any call may now have an effect
+        # The rows change while the plugin catches up, so any call may now have an effect.
+        missed = dict.values(self.system.missed_calls.rows) if is_editable(self.paused, self.level) else ()
+        return bool(calls) or any(call.fsm == self.paused for call in missed)
 
     def _postpone(self) -> PluginSuspended:
         """Postpone the running command, even if a handler catches the error that this returns."""

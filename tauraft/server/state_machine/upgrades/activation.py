@@ -35,7 +35,7 @@ from tauraft.server.state_machine.sessions.answers import Answers
 from tauraft.server.state_machine.tables import ActiveVersion, Migration, Trial
 from tauraft.server.state_machine.upgrades import pending_work
 from tauraft.server.state_machine.upgrades.pending_work import NotYet
-from tauraft.server.state_machine.upgrades.plugin_schemas import required_digest
+from tauraft.server.state_machine.upgrades.plugin_schemas import is_editable, required_digest
 from tauraft.server.state_machine.upgrades.rows import UpgradeWork, convert_rows, share_tables
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.util.names import SYSTEM
@@ -194,7 +194,9 @@ class Activation:
                 version=command.version,
             )
             self._answers.end_waits(name, runner.fsms[name].tags, why)
-            if active is not None and active.suspended:
+            if active is not None and active.suspended and is_editable(name, runner.level):
+                self._notifications.unpark(name)  # the leader makes the missed calls in ``Scheduler.catch_up``
+            elif active is not None and active.suspended:
                 paused, runner.paused = runner.paused, ""  # these notifications are older than the postponed ones
                 self._notifications.tell_missed(runner.fsms[name])
                 runner.paused = paused

@@ -106,7 +106,7 @@ def test_an_upgrade_resumes_a_suspended_plugin_and_delivers_what_it_missed():
     replica.system(Suspend(NAME, 1, "test"))
     holder.end()
     replica.system(converted(replica)[1][2])
-    assert waiting.value
     finish(replica)
+    assert waiting.value
     replica.restore()
     assert replica.open().run(Write(0, "a/b")).value == 2
