@@ -14,13 +14,13 @@ import pytest
 
 from tauraft.commands import Put
 from tauraft.errors import Shutdown
-from tauraft.fsm import FSM, Context, Table, applies
+from tauraft.fsm import FSM, Context, Table, applies, session_ended
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.tables import PROGRESS_ROWS
 from tauraft.limits import SECOND_NS
 from tauraft.node.plugins import watchdog
 from tauraft.node.plugins.deaths import HandlerDeaths
-from tauraft.protocol.system import Open, Resume
+from tauraft.protocol.system import Close, Open, Resume, Suspend
 from tauraft.server.state_machine import HandlerMonitor, Item, load_plugins
 from tauraft.server.state_machine.handlers import guard
 from tauraft.util.helper_threads import is_helper_thread
@@ -45,11 +45,20 @@ class Mill(FSM, name=NAME):
         for number in range(timers):
             context.schedule(str(number), timedelta(seconds=0.2), Mill.grind(grain))
 
+    @session_ended
+    def sweep(self, session: int, context: Context) -> None:
+        WORK.get("sweep", bool)(self)
+
 
 class Oven(FSM, name="acme.oven"):
     @applies
-    def bake(self, context: Context) -> None:
-        pass
+    def bake(self, context: Context, grains: tuple[str, ...] = ()) -> None:
+        for grain in grains:
+            context.run(Mill.grind(grain))
+
+    @applies
+    def check(self, context: Context, loaf: int, after_s: float = 1.0) -> None:
+        context.schedule(str(loaf), context.wall_time + timedelta(seconds=after_s), Oven.check(loaf))
 
 
 class Rig:
@@ -191,6 +200,16 @@ def test_other_plugins_get_their_turn_between_queued_slow_commands(rig: Rig) -> 
     assert rig.sacks == ["rye"] * 30
 
 
+def test_slow_commands_do_not_get_another_plugin_suspended_for_its_recurring_timers(rig: Rig) -> None:
+    WORK["rye"] = rig.spend(0.3)
+    rig.send(*[Oven.check(loaf, 1 + loaf / 200) for loaf in range(200)], session=1)
+    rig.cluster.tick(2)
+    last = rig.send(*[Mill.grind("rye")] * 40)
+    while not rig.has_answered(last):
+        rig.cluster.tick()
+    assert not rig.leader.machine.system.manifest["acme.oven"].suspended
+
+
 def test_commands_that_an_entry_has_no_time_for_keep_their_order(rig: Rig) -> None:
     WORK["rye"] = rig.spend(0.5)
     put = rig.send(Mill.grind("rye"), Mill.grind("oats"), Mill.grind("spelt"), Put("k", b""))
@@ -256,6 +275,41 @@ def test_a_plugin_that_hangs_twice_is_suspended_and_keeps_its_remaining_timers(r
     rig.leader.propose_system(Resume(NAME))
     rig.cluster.tick(10)
     assert rig.sacks == ["stones"] * 2
+
+
+@pytest.mark.usefixtures("short_limits")
+@pytest.mark.parametrize("why", ["it has hung"])
+def test_a_plugin_whose_missed_calls_hang_stays_suspended_and_the_cluster_goes_on(rig: Rig, why: str) -> None:
+    calls: list[None] = []
+
+    def hang(mill: Mill) -> None:
+        calls.append(None)
+        if len(calls) < 6:  # otherwise an endless repetition would hang the test
+            rig.spend(0.3)(mill)
+            spin(mill)
+
+    WORK["sweep"] = hang
+    rig.leader.proposer.propose_first(Suspend(NAME, 1, why))
+    for session in list(rig.leader.machine.sessions)[1:]:
+        rig.leader.propose_system(Close(session.id))
+    rig.leader.propose_system(Resume(NAME))
+    rig.cluster.tick(30)
+    rig.run(Oven.bake())
+    assert len(calls) == 2 and rig.suspended
+
+
+@pytest.mark.usefixtures("short_limits")
+@pytest.mark.parametrize(
+    ("grains", "faulty"), [(("stones",), NAME), (("oats",) * 900, "acme.oven")], ids=["one", "many"]
+)
+def test_a_plugin_is_blamed_for_the_calls_of_another_only_if_one_of_them_hangs(
+    rig: Rig, grains: tuple[str, ...], faulty: str
+) -> None:
+    WORK["stones"] = lambda mill: (rig.spend(0.3)(mill), spin(mill))  # type: ignore[func-returns-value]
+    WORK["oats"] = lambda mill: (rig.spend(0.001)(mill), sum(range(100_000)))  # type: ignore[func-returns-value]
+    for _ in range(2):
+        rig.run(Oven.bake(grains))
+    assert [name for name, active in rig.leader.machine.system.manifest.items() if active.suspended] == [faulty]
 
 
 @pytest.mark.usefixtures("short_limits")

@@ -1,7 +1,8 @@
 """Gives other commands their turn after an entry whose third-party handlers were slow (SAFETY 119).
 
 The leader reads no messages while a handler runs. Each slow entry is therefore followed by a *pause*, in which the
-commands of its plugins and all third-party timers wait.
+commands of its plugins wait. Third-party timers wait only if timers were slow. Otherwise one plugin's slow commands
+would give another a backlog, for which that one is suspended (SAFETY 107).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ class SlowEntries:
 
     def __init__(self, timers: Timers) -> None:
         self.paused_until_ns = 0
+        self._holds_timers = False  # whether timers wait in that pause
         # The `now` and `wall` of an entry that left due timers. The cluster's clocks stand there until those have
         # fired. Otherwise more timers could become due all the time, and the commands behind them would never run.
         self.stopped_at_ns: tuple[int, int] | None = None
@@ -38,8 +40,16 @@ class SlowEntries:
         else:
             self.stopped_at_ns, self.fired = None, 0
         if took_ns > SLOW_NS:
+            began_ns = now_ns - took_ns
+            if began_ns >= self.paused_until_ns:  # otherwise slow timers and commands could take turns without a pause
+                self._plugins, self._holds_timers = set(), False
             self.paused_until_ns = now_ns + min(took_ns // PAUSE_DIVISOR, MAX_PAUSE_NS)
-            self._plugins = {_plugin_of(item) for item in items if item.reach is not Reach.BUNDLED}
+            self._plugins |= {_plugin_of(item) for item in items if item.reach is not Reach.BUNDLED}
+            self._holds_timers |= (allowance.commands_began_ns or now_ns) - began_ns > SLOW_NS
+
+    def holds_timers(self, now_ns: int) -> bool:
+        """Return whether third-party timers must wait at this local time."""
+        return self._holds_timers and now_ns < self.paused_until_ns
 
     def hold_back(self, now_ns: int, wall_ns: int) -> tuple[int, int]:
         """Limit the timestamps of the next entry."""

@@ -41,6 +41,11 @@ class Allowance:
         """Note that timers are still due. As in a single entry, commands wait only for a limited number of them."""
         self.left_timers = self.fired < MAX_FIRED_PER_ENTRY
 
+    @property
+    def commands_began_ns(self) -> int | None:
+        """The local time at which the first command that may reach third-party code had its turn."""
+        return self._commands_end_ns - SLOW_NS if self._commands_end_ns else None
+
     def may_run(self, place: int) -> bool:
         """Return whether the command at this place runs now. Call this for each command in turn."""
         item = self._items[place]

@@ -65,11 +65,12 @@ class HandlerGuard:
         self._quick: set[Handler] = set()
         self._doubted_until_ns: dict[Handler, int] = {}
         self._all_doubted_until_ns = 0
-        self._has_overrun = False
+        self._nested: list[tuple[Handler, int]] = []  # the calls within ``running``, and when each began
+        self._overrun: Handler | None = None  # the handler that is to blame, if ``running`` was interrupted
         self._overran_ns: dict[str, int] = {}
 
     def call(self, handler: Handler, run: Callable[..., R], arguments: tuple[Any, ...]) -> R:
-        """Call ``run(*arguments)`` as a third-party handler. Calls that it makes in turn do not come here."""
+        """Call ``run(*arguments)`` as a third-party handler. Calls that it makes in turn go to ``call_nested``."""
         deaths = self.deaths
         if deaths is not None and not deaths.entering(handler, self.payload):
             self.faulty[handler[0]] = f"the leader's process died twice in its handler {handler[1]}"
@@ -87,10 +88,19 @@ class HandlerGuard:
             raise
         finally:
             self.running, self.thread = None, 0
+            self._nested.clear()  # an abandoned thread leaves its calls there
             if deaths is not None:
                 deaths.left()
-            if self._has_overrun:
-                self._note_overrun(handler)
+            if self._overrun is not None:
+                self._note_overrun(self._overrun)
+
+    def call_nested(self, handler: Handler, run: Callable[..., R], arguments: tuple[Any, ...]) -> R:
+        """Call a third-party handler from within another, which is not to blame if this one hangs."""
+        self._nested.append((handler, self._clock_ns()))
+        try:
+            return run(*arguments)
+        finally:
+            self._nested.pop()
 
     def doubt_all(self) -> None:
         """Expect any handler to be slow for a while, because the previous leader may have been deposed in one."""
@@ -108,8 +118,10 @@ class HandlerGuard:
 
     def interrupt(self) -> bool:
         """Try to stop the running handler, which has exceeded ``LIMIT_S``. Return whether it was told to stop."""
-        is_told = interrupts.interrupt(self.thread)
-        self._has_overrun |= is_told
+        hung_since_ns = self._clock_ns() - LIMIT_S * SECOND_NS / 2
+        hung = [self.running, *(handler for handler, began_ns in self._nested.copy() if began_ns <= hung_since_ns)]
+        if is_told := interrupts.interrupt(self.thread):
+            self._overrun = hung[-1]
         return is_told
 
     def _call_in_helper(self, handler: Handler, run: Callable[[], R]) -> R:
@@ -143,7 +155,7 @@ class HandlerGuard:
 
     def _note_overrun(self, handler: Handler) -> None:
         plugin, now_ns = handler[0], self._clock_ns()
-        self._has_overrun = False
+        self._overrun = None
         self.doubt_last()
         earlier_ns = self._overran_ns.pop(plugin, None)
         if earlier_ns is not None and now_ns - earlier_ns < OVERRUNS_APART_NS:

@@ -81,8 +81,8 @@ class HandlerMonitor:
             if observer is not None:
                 observer.entering(handler)
             guard = self.guard
-            if guard is not None and guard.running is None and not is_bundled(plugin):
-                return guard.call(handler, run, arguments)
+            if guard is not None and not is_bundled(plugin):
+                return (guard.call if guard.running is None else guard.call_nested)(handler, run, arguments)
             return run(*arguments)
         except MemoryError as error:
             blame(error, handler)
