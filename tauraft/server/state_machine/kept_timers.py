@@ -8,6 +8,7 @@ makes the ``@withdraws`` and ``@session_ended`` calls that were kept for the sam
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -21,9 +22,11 @@ from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.tables import TimerRow
 from tauraft.server.state_machine.timers import END
 from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
+from tauraft.util.logs import get_logger
 
 KEPT_NS: Final = END - (1 << 32)  # This leaves space for ``Timers.schedule`` to spread equal deadlines.
 MAX_RETRIED: Final = 5_000  # by one command
+_log: Final = get_logger("tauraft.plugins")
 
 
 class KeptTimers:
@@ -32,6 +35,7 @@ class KeptTimers:
     def __init__(self, runner: Runner, notifications: Notifications) -> None:
         self._runner, self._system, self._notifications = runner, runner.system, notifications
         self._refused: set[TimerRow] = set()  # the kept timers whose handlers this process has tried in vain
+        self._logged: set[tuple[str, str]] = set()  # the commands for which a kept timer has been logged
 
     def __iter__(self) -> Iterator[TimerRow]:
         return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (END, 0)))
@@ -41,6 +45,16 @@ class KeptTimers:
         if not is_editable(timer.fsm, self._runner.level) or not self._needs_other_code(timer.payload):
             return False
         self._schedule(timer, KEPT_NS)
+        if (command := names_of(timer.payload)) not in self._logged:
+            self._logged.add(command)
+            with suppress(Exception):  # a faulty log handler must not interrupt an entry
+                _log.warning(
+                    "%s: the timer %.100r is due, but this release cannot read its command %s. Such timers are kept until "
+                    "a release has that method and its parameters. To discard them, deploy one in which the method does nothing",
+                    timer.fsm,
+                    timer.key,
+                    "/".join(command),
+                )
         return True
 
     def keep_if_row_is_unreadable(self, timer: TimerRow, error: bytes) -> None:

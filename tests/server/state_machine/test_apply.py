@@ -642,7 +642,7 @@ def test_activating_a_plugin_with_different_data_raises_plugin_missing() -> None
     ((name, version, digest),) = theirs.supported()
     assert not ours.can_run(name, version, digest)
     assert Registry([with_data("tzdata 2026.1")]).can_run(name, version, digest), "and a copy of it is"
-    replica = Harness()
+    replica = Harness(level=levels.LOGS_EFFECTS - 1)  # later levels do not compare a third-party plugin's declarations
     replica.registry.add(with_data("tzdata 2025.1"))
     with pytest.raises(PluginMissing):
         replica.system(Activate(name, version, digest))

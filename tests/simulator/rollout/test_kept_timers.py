@@ -47,6 +47,12 @@ async def test_old_code_can_cancel_a_kept_timer(world):
     assert await reminders(world) == {"b": 1}
 
 
+async def test_the_leader_logs_the_first_kept_timer_of_a_command(world, caplog):
+    await roll_back_with_timers(world, "nudge")
+    (line,) = [text for text in caplog.messages if "Such timers are kept" in text]
+    assert "the timer 'a' is due, but this release cannot read its command acme.orders/nudge" in line
+
+
 async def test_the_status_names_kept_timers(world):
     canary = await roll_back_with_timers(world, "nudge")
     (warning,) = [text for text in report.warnings(canary.replica) if "timer" in text]
