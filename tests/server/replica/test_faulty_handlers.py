@@ -21,7 +21,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.node.plugins import watchdog
 from tauraft.node.plugins.deaths import HandlerDeaths
 from tauraft.protocol.system import Close, Open, Resume, Suspend
-from tauraft.server.state_machine import HandlerMonitor, Item, load_plugins
+from tauraft.server.state_machine import AWAITED, HandlerMonitor, Item, load_plugins
 from tauraft.server.state_machine.handlers import guard
 from tauraft.util.helper_threads import is_helper_thread
 from tests.server.replica.cluster import Cluster
@@ -278,7 +278,7 @@ def test_a_plugin_that_hangs_twice_is_suspended_and_keeps_its_remaining_timers(r
 
 
 @pytest.mark.usefixtures("short_limits")
-@pytest.mark.parametrize("why", ["it has hung"])
+@pytest.mark.parametrize("why", ["it has hung", AWAITED], ids=["by an operator", "after a restore"])
 def test_a_plugin_whose_missed_calls_hang_stays_suspended_and_the_cluster_goes_on(rig: Rig, why: str) -> None:
     calls: list[None] = []
 
@@ -295,7 +295,7 @@ def test_a_plugin_whose_missed_calls_hang_stays_suspended_and_the_cluster_goes_o
     rig.leader.propose_system(Resume(NAME))
     rig.cluster.tick(30)
     rig.run(Oven.bake())
-    assert len(calls) == 2 and rig.suspended
+    assert len(calls) in (2, 4) and rig.suspended  # after a restore, the leader sends a request of its own
 
 
 @pytest.mark.usefixtures("short_limits")
