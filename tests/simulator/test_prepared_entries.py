@@ -89,3 +89,10 @@ async def test_large_effects_are_spread_over_entries_and_appear_at_once(world):
         assert [batch.piece for batch in batches_after(leader, index) if batch.effects] == [(0, 3), (1, 3), (2, 3)]
     await trio.sleep(1)
     assert counts == {9} and [len(shop_on(node).pages) for node in world.nodes] == [9] * 3
+
+
+async def test_a_new_cluster_stores_the_schemas_of_all_plugins_in_one_entry(world):
+    leader = await start(world)
+    log = leader.replica.raft.log
+    describing = [entry for entry in log.entries(log.first_index, log.commit + 1, 1 << 30) if b"Describe" in entry.data]
+    assert len(describing) == 1 and NAME in leader.replica.machine.system.schemas
