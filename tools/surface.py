@@ -51,6 +51,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft.events": (),
     "tauraft.fencing": (),
     "tauraft.fsm": (),
+    "tauraft.fsm.attachments": (),
     "tauraft.fsm.checks": (),
     "tauraft.fsm.history": (),
     "tauraft.fsm.holds": (),

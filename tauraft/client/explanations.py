@@ -14,6 +14,7 @@ from tauraft.protocol import ExplainedError, Link
 
 # The text of ``Registry.decode``, in which "this process" is the replica's.
 UNKNOWN_MESSAGE: Final = r"this process does not know the command or query (\S+); "
+UNKNOWN_METHOD: Final = r"(\S+) has no command or query named (\S+); "  # the text of ``Admission.decode``
 
 
 def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
@@ -21,9 +22,7 @@ def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
     error = error_of(data)
     if isinstance(data, ExplainedError):
         errors.add_local_text(error, data.explanation)
-    elif (
-        type(error) is errors.InvalidCommand and link is not None and (unknown := re.match(UNKNOWN_MESSAGE, str(error)))
-    ):
+    elif type(error) is errors.InvalidCommand and link is not None and (unknown := _unknown_in(str(error), link)):
         if link.is_local:
             who, cure = (
                 "the node",
@@ -34,5 +33,13 @@ def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
             cure = "If you have added or edited the plugin since that process started, stop or restart that process"
         else:
             who, cure = "the member", "Install the caller's release of the plugin on the members, and restart them"
-        error.args = (f"{who} does not know the command or query {unknown[1]}; nothing changed. {cure}",)
+        error.args = (f"{who} does not know the command or query {unknown}; nothing changed. {cure}",)
     return error
+
+
+def _unknown_in(text: str, link: Link) -> str:
+    """Return the PLUGIN/TAG that an error's text calls unknown, if the link allows better advice than the text has."""
+    found = re.match(UNKNOWN_MESSAGE, text)
+    if found is None and link.is_of_host and not link.is_local:
+        found = re.match(UNKNOWN_METHOD, text)
+    return "/".join(found.groups()) if found else ""

@@ -1,17 +1,18 @@
-"""Lets a bundled plugin keep another plugin's command, and have it run later without running that plugin's code.
+"""Lets a plugin keep another plugin's command, and have it run later as a timer of that other plugin.
 
-The queue uses this to report dead letters. ``server/state_machine/attachments.py`` has the implementation (SAFETY 120).
+The queue uses this to report dead letters. It needs cluster level 8.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
+from tauraft.fsm import Command, Context
 from tauraft.fsm.codecs.codec import message_schema
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.schema import Record
 
-if TYPE_CHECKING:
-    from tauraft.fsm import Command, Context
+__all__ = ["Attachments", "attachments_of", "encode_attached"]
 
 
 class Attachments(Protocol):
@@ -45,8 +46,6 @@ def encode_attached(command: Command[Any], value_class: type) -> tuple[bytes, st
 
     The open field is the first one that has the type ``value_class | None`` and is None.
     """
-    from tauraft.fsm.codecs.payloads import encode_message  # that module imports the kit, which imports this one
-
     payload = encode_message(command)
     for field in message_schema(type(command)).fields:
         inner = getattr(field.schema, "optional", None)

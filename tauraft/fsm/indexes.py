@@ -136,6 +136,11 @@ class DeclaredIndex:
     value_schema: Schema
     table_hints: tuple[Any, Any]
 
+    @property
+    def function(self) -> Callable[[Any, Any], Any]:
+        """The function that takes a key and a row, and returns the indexed value."""
+        return self.declared._value_of
+
 
 def resolve_index(
     where: str, plugin: str, declared: object, hint: Any, tables: Mapping[str, tuple[Any, Any]]
@@ -185,7 +190,7 @@ class IndexWriter:
 
     def __init__(self, name: str, index: DeclaredIndex, table: Table[Any, Any]) -> None:
         self.name, self.table, self.entries = name, table, entries_table(name, index, table.owner)
-        self._index, self._function = index, index.declared._value_of
+        self._index, self._function = index, index.function
 
     def for_table(self, table: Table[Any, Any]) -> IndexWriter:
         """Return an empty index with the same declaration, for another table of the same types."""

@@ -1,4 +1,4 @@
-"""Pods run the replay check on their simulated disks. Covers: SAFETY 56."""
+"""Pods replay their simulated disks with edited code. Covers: SAFETY 56."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def notes(value: int) -> type[FSM]:
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_rows_that_a_replay_has_changed_get_no_final_backup(world: World) -> None:
+async def test_a_replay_with_an_edited_handler_keeps_its_rows_and_gets_a_final_backup(world: World) -> None:
     with assembling_pods():
         deployment = Deployment(world)
         world.plugins, world.backup_interval_s, world.snapshot_commands = (notes(1),), 3_600, 10_000
@@ -48,6 +48,7 @@ async def test_rows_that_a_replay_has_changed_get_no_final_backup(world: World) 
         await trio.sleep(5)
         await deployment.put(pod, b"later")
         before = catalog.all_backups(deployment.storage.sizes)
+        assert pod.namespace.replica.machine.tables["test.notes/rows"]["note"] == 1
         await pod.terminate()
-        assert "replaying the log changed the rows" in str(pod.namespace.shutdown.failure)
-        assert catalog.all_backups(deployment.storage.sizes) == before
+        assert pod.namespace.shutdown.failure is None
+        assert set(catalog.all_backups(deployment.storage.sizes)) - set(before)

@@ -47,10 +47,10 @@ from tauraft.fsm import (
     Ticket,
     answers,
     applies,
-    attachments_of,
     session_ended,
     withdraws,
 )
+from tauraft.fsm.attachments import attachments_of
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded

@@ -14,7 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Lookup, Prefix, Query, TableName, encode_attached
+from tauraft.fsm import Command, Lookup, Prefix, Query, TableName
+from tauraft.fsm.attachments import encode_attached
 from tauraft.fsm.checks import (
     Checked,
     Duration,

@@ -127,6 +127,7 @@ def test_two_slow_followers_catch_up_with_one_snapshot_each() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("before_effects")
 @pytest.mark.simulation(seed=6)
 async def test_a_diverged_replica_resyncs_with_one_snapshot_over_a_slow_link(
     world: World,

@@ -92,7 +92,7 @@ def index_warnings(fsms: Iterable[FSM]) -> Iterator[str]:
 
 def _empty_index(fsm: FSM, name: str) -> LocalIndex:
     index, table = declared_indexes(fsm)[name], own_indexes(fsm)[name].table
-    function = index.declared._value_of
+    function = index.function
     schemas = table.key_codec.schema, table.row_codec.schema, index.value_schema
     if any(isinstance(node, Scalar) and node.name == "Decimal" for one in schemas for _, node in walk(one, "")):
         function = partial(_with_standard_decimals, function)  # rows are also indexed outside handlers (SAFETY 53)
