@@ -15,6 +15,7 @@ import trio
 
 from tauraft.fsm import FSM, Command, Context, Index, Query, QueryContext, Table, answers, applies, migrates
 from tauraft.limits import SECOND_NS
+from tauraft.util.helper_threads import is_helper_thread
 
 BILL_EVERY: Final = timedelta(seconds=120)
 AUDIT_EVERY: Final = timedelta(seconds=180)
@@ -148,7 +149,8 @@ class Letters(FSM, name="acme.letters"):
 
     @applies
     def send(self, context: Context) -> None:
-        COMPUTE.get()(LETTER_S)
+        if not is_helper_thread():  # in which a leader makes the first call, and from which trio cannot be reached
+            COMPUTE.get()(LETTER_S)
         self.counts["unsent"] -= 1
 
     @answers

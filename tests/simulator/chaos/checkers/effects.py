@@ -142,7 +142,8 @@ class _Checker:
         # A run moves a session that ends in portions to the last place. Writing the effects does so on no member.
         state["the order of the sessions"] = [one.id for one in machine.sessions if one.expires_ns > machine.now_ns]
         state["the outcomes"] = list(machine._answers.outcomes)
-        state["the session events"] = list(machine._session_runner.events)
+        # Each member adds a roll call itself, from the changes of an applied entry.
+        state["the session events"] = [one for one in machine._session_runner.events if one.kind != "roll-call"]
         return state
 
 
