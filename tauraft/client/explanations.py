@@ -39,7 +39,8 @@ def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
 
 def _unknown_in(text: str, link: Link) -> str:
     """Return the PLUGIN/TAG that an error's text calls unknown, if the link allows better advice than the text has."""
-    found = re.match(UNKNOWN_MESSAGE, text)
-    if found is None and link.is_of_host and not link.is_local:
-        found = re.match(UNKNOWN_METHOD, text)
-    return "/".join(found.groups()) if found else ""
+    if found := re.match(UNKNOWN_MESSAGE, text):
+        return found[1]
+    if (found := re.match(UNKNOWN_METHOD, text)) and link.is_of_host and not link.is_local:
+        return f"{found[1]}/{found[2]}"
+    return ""

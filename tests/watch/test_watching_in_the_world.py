@@ -246,6 +246,7 @@ async def test_repairing_a_diverged_replica_resyncs_its_watches(world: World) ->
         roamer.stays_with = node.peer_id
         await writer.opened()
         await roamer.opened()
+        await trio.sleep(2)  # until every member has announced its release of the plugin
         revision = await writer.submit(Pin("a", "right"))
         await caught_up(world, world.nodes)
         tables.begin()

@@ -182,9 +182,9 @@ class Notifications:
         runner.trace.note_run(fsm)
         returned = runner.attempt(react)
         if isinstance(returned, Raised):
-            error = returned.release()
-            if call is not None and runner.level >= levels.LOGS_EFFECTS and needs_other_code(error):
+            if call is not None and runner.level >= levels.LOGS_EFFECTS and needs_other_code(returned.error):
                 self._keep_for_other_code(call)
+            returned.release()
         else:
             runner.finish_scope(0, session)
         self._answers.deliver_effects()
