@@ -76,10 +76,12 @@ def test_declarations_that_are_edited_during_the_upgrade_are_refused_with_the_ad
 def test_the_old_entries_are_discarded_once_the_log_has_effects(author, monkeypatch, is_interrupted):
     author.reserve("a")
     if is_interrupted:
-        with monkeypatch.context() as patch, author.start(max_level=None) as cluster:
+        with monkeypatch.context() as patch:
             patch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)
-            wait_until(lambda: cluster.status().level >= levels.LOGS_EFFECTS, "the new level")
-            cluster.snapshot()
+            with author.start(max_level=None) as cluster:
+                wait_until(lambda: cluster.status().level >= levels.LOGS_EFFECTS, "the new level")
+                cluster.snapshot()
+                assert cluster._host.replica.log_store.first_index == 1
     with author.start(max_level=None) as cluster:
         store = cluster._host.replica.log_store
         wait_until(lambda: store.first_index > 1, "the old entries are discarded")
