@@ -126,13 +126,14 @@ def test_a_handler_that_is_run_again_in_a_new_thread_ignores_the_default_decimal
 
 @pytest.mark.slow
 @pytest.mark.dependency_internals
-@pytest.mark.parametrize("then", ["refuse", "run", "answer"])
+@pytest.mark.parametrize("then", ["answer", "refuse", "run"])
+@pytest.mark.parametrize("level", [7, 8])  # they decode a waiting command differently
 def test_a_converted_recursion_error_gives_the_same_result_at_any_stack_depth(
-    then: Literal["refuse", "run", "answer"],
+    level: int, then: Literal["refuse", "run", "answer"]
 ) -> None:
     frames, results = sys.getrecursionlimit() - len(inspect.stack(0)) - 50, set()
     for callers in range(60):  # the stack overflows at each step of the handler's last action in turn
-        replica = Harness(Probe)
+        replica = Harness(Probe, level=level)
         session = replica.open()
         waiting = session.run(Wait(NESTED))
         reply = below(callers, lambda: session.run(Descend(frames, then)))  # noqa: B023 - called at once
