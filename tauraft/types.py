@@ -384,7 +384,7 @@ _MOVED: Final = {
     "cron": ("Delivery", "Gap", "JobInfo", "Misfire", "Overlap", "Repeat", "TickRow", "TickState"),
     "elections": ("ElectionInfo", "Leader"),
     "groups": ("GroupInfo", "GroupMember"),
-    "kv": ("Compare", "Entry", "LeaseInfo", "PutResult", "TransactionResult"),
+    "kv": ("Compare", "Entry", "KeySize", "LeaseInfo", "PutResult", "TransactionResult"),
     "locks": ("LockBreak", "LockInfo"),
     "once": ("OnceInfo",),
     "partitions": ("PartitionInfo", "PartitionsInfo"),
@@ -416,6 +416,7 @@ if TYPE_CHECKING:
     from tauraft_primitives.kv.messages import (
         Compare as Compare,
         Entry as Entry,
+        KeySize as KeySize,
         LeaseInfo as LeaseInfo,
         PutResult as PutResult,
         TransactionResult as TransactionResult,

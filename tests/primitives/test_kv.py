@@ -34,6 +34,7 @@ from tauraft_primitives.kv.messages import (
     PutIf,
     RenewLease,
     RevokeLease,
+    Sizes,
     Transact,
     TransferLease,
     Write,
@@ -518,3 +519,21 @@ def test_a_range_is_deleted_only_if_its_values_fit_in_most_bytes(alice: SessionO
     with pytest.raises(errors.TooLarge):
         _ = alice.run(DeleteRange("a", "c", most_bytes=5)).value
     assert alice.run(DeleteRange("a", "c", most_bytes=6)).value == 2
+
+
+def test_sizes_are_listed_in_pages_that_show_the_latest_writes(replica: Harness, alice: SessionOf) -> None:
+    for key in ("a", "b/1", "b/2", "c"):
+        alice.run(Put(key, b"12"))
+    first = replica.query(Sizes("b/", 1))
+    revision = alice.run(Put("b/2", b"12345", ttl=60)).value
+    second = replica.query(Sizes("b/", 1, first.cursor))
+    assert [(size.key, size.size_bytes, size.expires_in) for size in (*first, *second)] == [
+        ("b/1", 2, None),
+        ("b/2", 5, pytest.approx(60, abs=1)),
+    ]
+    assert (second[0].revision, second.cursor) == (revision, None)
+
+
+def test_a_listing_of_sizes_refuses_a_cursor_outside_its_prefix(replica: Harness) -> None:
+    with pytest.raises(errors.InvalidCommand, match="the cursor does not belong"):
+        replica.query(Sizes("b/", cursor="a"))

@@ -7,7 +7,7 @@ from cache.tests import BaseCacheTests, caches_setting_for_tests
 from django.test import TestCase, override_settings
 
 OURS = caches_setting_for_tests(
-    exclude={"cull", "zero_cull"},  # skips the culling tests: entries expire by time, and their number is not limited
+    exclude={"cull", "zero_cull"},  # skips the culling tests: the cache evicts by size, not by the number of entries
     BACKEND="tauraft_integrations.django.cache.TauraftCache",
     LOCATION=os.environ["SUITE_URI"],
 )

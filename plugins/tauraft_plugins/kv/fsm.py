@@ -12,7 +12,7 @@ in the same revision.
 A key can be attached to a session in place of a lease. The id alone says which of the two is meant, because both kinds
 of id are revisions and so never collide. Writing a key without ``attach`` detaches it.
 
-All pages of a listing are read at the revision of the first page, which is stored in the cursor (``context.at``).
+All pages of keys or entries are read at the revision of the first page, which is stored in the cursor (``context.at``).
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from tauraft_primitives.kv.messages import (
     GrantLease,
     Items,
     Keys,
+    KeySize,
     LeaseEnds,
     LeaseGrant,
     LeaseInfo,
@@ -55,6 +56,7 @@ from tauraft_primitives.kv.messages import (
     RenewLease,
     RevokeLease,
     Row,
+    Sizes,
     Transact,
     Transacted,
     TransferLease,
@@ -62,6 +64,7 @@ from tauraft_primitives.kv.messages import (
 )
 
 MAX_PAGE = 10_000
+MAX_SIZES = 1_000  # the most keys in a page of sizes, which even with the longest keys is below PAGE_BYTES
 # The most keys that one command may delete. Deleting this many blocks each replica for half a second.
 MAX_DELETED = 50_000
 # From this cluster level on, a cursor must have ASCII digits. Which other digits exist depends on the Python version.
@@ -198,6 +201,17 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     def items(self, query: Items, context: QueryContext) -> Page[Entry]:
         rows, revision, cursor = self._page(query, context)
         return Page(tuple([_entry(key, row, context) for key, row in rows]), revision, cursor)
+
+    @answers(Sizes)
+    def sizes(self, query: Sizes, context: QueryContext) -> Page[KeySize]:
+        low = query.prefix if query.cursor is None else query.cursor
+        if not low.startswith(query.prefix):
+            raise InvalidCommand("the cursor does not belong to this listing; start again without it")
+        most = MAX_SIZES if query.limit is None else max(0, min(query.limit, MAX_SIZES))
+        rows = list(islice(self.kv.range(low, after_prefix(query.prefix)), most + 1))
+        entries = [_entry(key, row, context) for key, row in rows[:most]]
+        sizes = [KeySize(entry.key, len(entry.value), entry.revision, entry.expires_in) for entry in entries]
+        return Page(tuple(sizes), context.revision, rows[most][0] if len(rows) > most else None)
 
     @answers(Count)
     def count(self, query: Count) -> int:

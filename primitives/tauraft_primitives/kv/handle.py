@@ -43,10 +43,12 @@ from tauraft_primitives.kv.messages import (
     Get,
     Items,
     Keys,
+    KeySize,
     Put,
     PutIf,
     PutResult,
     Row,
+    Sizes,
     TransactionResult,
     Write,
     WriteBatch,
@@ -240,6 +242,21 @@ class AsyncKV:
         ``limit``, ``cursor`` and ``timeout`` work as in ``keys``.
         """
         return await self._pages(Items, prefix, limit, cursor, timeout)
+
+    async def sizes(
+        self,
+        prefix: str = "",
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Page[KeySize]:
+        """Return the keys that start with ``prefix``, sorted, with the sizes of their values instead of the values.
+
+        ``limit``, ``cursor`` and ``timeout`` work as in ``keys``, except that a cursor never expires. The listing is not
+        of a single revision, so it may or may not show the writes that are made while it is read.
+        """
+        return await self._pages(Sizes, prefix, limit, cursor, timeout)
 
     async def _pages(
         self,

@@ -47,6 +47,16 @@ class Entry:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class KeySize:
+    """A key with the size of its value, as ``kv.sizes`` lists it. The other fields are as in ``Entry``."""
+
+    key: str
+    size_bytes: int
+    revision: Revision
+    expires_in: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of ``put(return_previous=True)``."""
 
@@ -354,7 +364,7 @@ class Get(Checked, Query[Entry | None], fsm=KV, touches="key"):
     at_revision: int | None = None
 
 
-def _listed(query: Keys | Items | Count) -> list[Prefix]:
+def _listed(query: Keys | Items | Sizes | Count) -> list[Prefix]:
     return [Prefix(query.prefix)]
 
 
@@ -375,6 +385,19 @@ class Keys(Query[Page[str]], fsm=KV, touches=_listed):
 class Items(Query[Page[Entry]], fsm=KV, touches=_listed):
     """Return a page of entries whose keys start with ``prefix``. Paging works as in ``Keys``."""
 
+    prefix: str = ""
+    limit: int | None = None
+    cursor: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes(Query[Page[KeySize]], fsm=KV, level=8, touches=_listed):
+    """Return a page of up to ``limit`` keys that start with ``prefix``, with the sizes of their values.
+
+    Each page is read at the current revision, so a cursor never expires, however much is written meanwhile.
+    """
+
+    _authorized_as = Items.tag  # which tells the same, and the values too
     prefix: str = ""
     limit: int | None = None
     cursor: str | None = None

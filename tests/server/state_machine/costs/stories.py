@@ -49,6 +49,7 @@ def keys(world: World) -> None:
     world.run(me, kv.Transact((kv.Compare("key", "exists", "==", True),), (encode_message(kv.Put("key/b", b"")),), ()))
     assert world.ask(kv.Get("key")) and world.ask(kv.Get("key", revision))
     world.ask(kv.Items("key", 2, world.ask(kv.Keys("key", 1)).cursor))
+    world.ask(kv.Sizes("key", 2, world.ask(kv.Sizes("key", 1)).cursor))
     world.ask(kv.Count(""))
     assert world.run(me, kv.Delete("key/a"))
     assert world.run(me, kv.DeleteRange("key/", "key0")) == 2

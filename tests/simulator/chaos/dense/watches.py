@@ -60,6 +60,8 @@ class Watches(Subject):
                     second = await kv.items(f"{PREFIX}pair/", cursor=first.cursor)
                     values = [entry.value for entry in (*first.items, *second.items)]
                     self.require(values == values[:1] * 2, f"the pages of one listing have the pair {values}")
+                    sizes = [size.size_bytes for size in await kv.sizes(f"{PREFIX}pair/")]
+                    self.require(sizes == sizes[:1] * 2, f"the pair of keys has the sizes {sizes}")
 
     async def inspect(self, cluster: AsyncClient) -> None:
         page = await cluster.kv.items(PREFIX)
