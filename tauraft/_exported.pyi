@@ -1,212 +1,210 @@
 # Generated from tauraft/__init__.py by `python -m tauraft.util.twin`; change that file, not this one.
-from tauraft.errors import (
-    AlreadyClosed as AlreadyClosed,
-    BrokenBarrier as BrokenBarrier,
-    CommandFailed as CommandFailed,
-    Compacted as Compacted,
-    CompareFailed as CompareFailed,
-    DataDirectoryError as DataDirectoryError,
-    Deadlock as Deadlock,
-    ForkedProcess as ForkedProcess,
-    InvalidArgument as InvalidArgument,
-    InvalidBarrier as InvalidBarrier,
-    InvalidCommand as InvalidCommand,
-    InvalidNamespace as InvalidNamespace,
-    InvalidOption as InvalidOption,
-    InvalidSpec as InvalidSpec,
-    InvalidTimeout as InvalidTimeout,
-    LeadershipLost as LeadershipLost,
-    LockLost as LockLost,
-    MemberExists as MemberExists,
-    Mismatch as Mismatch,
-    NoCandidate as NoCandidate,
-    NoLeader as NoLeader,
-    NotHolder as NotHolder,
-    NotLeader as NotLeader,
-    Outcome as Outcome,
-    Overloaded as Overloaded,
-    PluginMissing as PluginMissing,
-    PluginOutdated as PluginOutdated,
-    PluginSuspended as PluginSuspended,
-    QueueEmpty as QueueEmpty,
-    QuotaExceeded as QuotaExceeded,
-    Refused as Refused,
-    SessionLost as SessionLost,
-    Shutdown as Shutdown,
-    SplitBrain as SplitBrain,
-    StaleClaim as StaleClaim,
-    StaleToken as StaleToken,
-    Suspended as Suspended,
-    TauraftError as TauraftError,
-    TooLarge as TooLarge,
-    TooManyOutstanding as TooManyOutstanding,
-    Unavailable as Unavailable,
-    UpgradeRefused as UpgradeRefused,
-    WaitTimeout as WaitTimeout,
-    WrongKey as WrongKey,
-)
-from tauraft.facade._blocking.cluster import Client as Client, Cluster as Cluster, Node as Node
-from tauraft.facade._blocking.primitives import Past as Past, Primitives as Primitives, Session as Session
-from tauraft.facade.cluster import AsyncClient as AsyncClient, AsyncCluster as AsyncCluster, AsyncNode as AsyncNode
-from tauraft.facade.primitives import (
-    AsyncPast as AsyncPast,
-    AsyncPrimitives as AsyncPrimitives,
-    AsyncSession as AsyncSession,
-)
-from tauraft.fsm import Command as Command, Query as Query
-from tauraft.handle import (
-    AsyncSignal as AsyncSignal,
-    AsyncSubmitter as AsyncSubmitter,
-    AsyncWatch as AsyncWatch,
-    Signal as Signal,
-    Submitter as Submitter,
-    Watch as Watch,
-)
-from tauraft.holds import AsyncHold as AsyncHold, AsyncHoldDecorator as AsyncHoldDecorator
-from tauraft.holds.blocking import Hold as Hold, HoldDecorator as HoldDecorator
+from tauraft.facade._blocking.cluster import Client as Client
+from tauraft.facade._blocking.cluster import Cluster as Cluster
+from tauraft.facade._blocking.cluster import Node as Node
+from tauraft.facade._blocking.primitives import Past as Past
+from tauraft.facade._blocking.primitives import Primitives as Primitives
+from tauraft.facade._blocking.primitives import Session as Session
+from tauraft.facade.cluster import AsyncClient as AsyncClient
+from tauraft.facade.cluster import AsyncCluster as AsyncCluster
+from tauraft.facade.cluster import AsyncNode as AsyncNode
+from tauraft.errors import AlreadyClosed as AlreadyClosed
+from tauraft.errors import BrokenBarrier as BrokenBarrier
+from tauraft.errors import CommandFailed as CommandFailed
+from tauraft.errors import Compacted as Compacted
+from tauraft.errors import CompareFailed as CompareFailed
+from tauraft.errors import DataDirectoryError as DataDirectoryError
+from tauraft.errors import Deadlock as Deadlock
+from tauraft.errors import ForkedProcess as ForkedProcess
+from tauraft.errors import InvalidArgument as InvalidArgument
+from tauraft.errors import InvalidBarrier as InvalidBarrier
+from tauraft.errors import InvalidCommand as InvalidCommand
+from tauraft.errors import InvalidNamespace as InvalidNamespace
+from tauraft.errors import InvalidOption as InvalidOption
+from tauraft.errors import InvalidSpec as InvalidSpec
+from tauraft.errors import InvalidTimeout as InvalidTimeout
+from tauraft.errors import LeadershipLost as LeadershipLost
+from tauraft.errors import LockLost as LockLost
+from tauraft.errors import MemberExists as MemberExists
+from tauraft.errors import Mismatch as Mismatch
+from tauraft.errors import NoCandidate as NoCandidate
+from tauraft.errors import NoLeader as NoLeader
+from tauraft.errors import NotHolder as NotHolder
+from tauraft.errors import NotLeader as NotLeader
+from tauraft.errors import Outcome as Outcome
+from tauraft.errors import Overloaded as Overloaded
+from tauraft.errors import PluginMissing as PluginMissing
+from tauraft.errors import PluginOutdated as PluginOutdated
+from tauraft.errors import PluginSuspended as PluginSuspended
+from tauraft.errors import QueueEmpty as QueueEmpty
+from tauraft.errors import QuotaExceeded as QuotaExceeded
+from tauraft.errors import Refused as Refused
+from tauraft.errors import SessionLost as SessionLost
+from tauraft.errors import Shutdown as Shutdown
+from tauraft.errors import SplitBrain as SplitBrain
+from tauraft.errors import StaleClaim as StaleClaim
+from tauraft.errors import StaleToken as StaleToken
+from tauraft.errors import Suspended as Suspended
+from tauraft.errors import TauraftError as TauraftError
+from tauraft.errors import TooLarge as TooLarge
+from tauraft.errors import TooManyOutstanding as TooManyOutstanding
+from tauraft.errors import Unavailable as Unavailable
+from tauraft.errors import UpgradeRefused as UpgradeRefused
+from tauraft.errors import WaitTimeout as WaitTimeout
+from tauraft.errors import WrongKey as WrongKey
+from tauraft.fsm import Command as Command
+from tauraft.fsm import Query as Query
+from tauraft.handle import AsyncSignal as AsyncSignal
+from tauraft.handle import AsyncSubmitter as AsyncSubmitter
+from tauraft.handle import AsyncWatch as AsyncWatch
+from tauraft.handle import Signal as Signal
+from tauraft.handle import Submitter as Submitter
+from tauraft.handle import Watch as Watch
+from tauraft.holds.blocking import Hold as Hold
+from tauraft.holds.blocking import HoldDecorator as HoldDecorator
+from tauraft.holds import AsyncHold as AsyncHold
+from tauraft.holds import AsyncHoldDecorator as AsyncHoldDecorator
 from tauraft.hookspecs import hookimpl as hookimpl
-from tauraft.types import (
-    Bytes as Bytes,
-    Consistency as Consistency,
-    Examination as Examination,
-    Finding as Finding,
-    Member as Member,
-    MemberHealth as MemberHealth,
-    MemberKeys as MemberKeys,
-    Owner as Owner,
-    Page as Page,
-    Revision as Revision,
-    Rows as Rows,
-    Sample as Sample,
-    Status as Status,
-    StopVerdict as StopVerdict,
-    TableInfo as TableInfo,
-)
-from tauraft_primitives.barriers._blocking import (
-    CyclicBarrier as CyclicBarrier,
-    DoubleBarrier as DoubleBarrier,
-    Gate as Gate,
-    Latch as Latch,
-)
-from tauraft_primitives.barriers.handle import (
-    AsyncCyclicBarrier as AsyncCyclicBarrier,
-    AsyncDoubleBarrier as AsyncDoubleBarrier,
-    AsyncGate as AsyncGate,
-    AsyncLatch as AsyncLatch,
-)
-from tauraft_primitives.barriers.messages import (
-    BarrierInfo as BarrierInfo,
-    GateInfo as GateInfo,
-    LatchInfo as LatchInfo,
-    OnLoss as OnLoss,
-)
-from tauraft_primitives.counters._blocking import Counter as Counter, Ids as Ids
-from tauraft_primitives.counters.handle import AsyncCounter as AsyncCounter, AsyncIds as AsyncIds
-from tauraft_primitives.cron._blocking import Schedules as Schedules, Tick as Tick
-from tauraft_primitives.cron.handle import AsyncSchedules as AsyncSchedules, AsyncTick as AsyncTick
-from tauraft_primitives.cron.messages import JobInfo as JobInfo, TickRow as TickRow, TickState as TickState
-from tauraft_primitives.elections._blocking import (
-    Election as Election,
-    Leading as Leading,
-    RaftLeadership as RaftLeadership,
-    Term as Term,
-)
-from tauraft_primitives.elections.handle import (
-    AsyncElection as AsyncElection,
-    AsyncLeading as AsyncLeading,
-    AsyncRaftLeadership as AsyncRaftLeadership,
-    AsyncTerm as AsyncTerm,
-)
-from tauraft_primitives.elections.messages import ElectionInfo as ElectionInfo, Leader as Leader
-from tauraft_primitives.groups._blocking import Group as Group, Membership as Membership
-from tauraft_primitives.groups.handle import AsyncGroup as AsyncGroup, AsyncMembership as AsyncMembership
-from tauraft_primitives.groups.messages import GroupInfo as GroupInfo, GroupMember as GroupMember
-from tauraft_primitives.kv._blocking import KV as KV
-from tauraft_primitives.kv.handle import AsyncKV as AsyncKV, Batch as Batch
-from tauraft_primitives.kv.messages import (
-    Compare as Compare,
-    Entry as Entry,
-    KeySize as KeySize,
-    LeaseInfo as LeaseInfo,
-    PutResult as PutResult,
-    TransactionResult as TransactionResult,
-)
-from tauraft_primitives.kv.transaction import Transaction as Transaction
-from tauraft_primitives.leases._blocking import Lease as Lease
-from tauraft_primitives.leases.handle import AsyncLease as AsyncLease
-from tauraft_primitives.locks._blocking import Lock as Lock, LockAll as LockAll
-from tauraft_primitives.locks.handle import AsyncLock as AsyncLock, AsyncLockAll as AsyncLockAll
-from tauraft_primitives.locks.messages import LockBreak as LockBreak, LockInfo as LockInfo
-from tauraft_primitives.once._blocking import Once as Once, Turn as Turn
-from tauraft_primitives.once.handle import AsyncOnce as AsyncOnce, AsyncTurn as AsyncTurn
+from tauraft.facade.primitives import AsyncPast as AsyncPast
+from tauraft.facade.primitives import AsyncPrimitives as AsyncPrimitives
+from tauraft.facade.primitives import AsyncSession as AsyncSession
+from tauraft.types import Bytes as Bytes
+from tauraft.types import Consistency as Consistency
+from tauraft.types import Examination as Examination
+from tauraft.types import Finding as Finding
+from tauraft.types import Member as Member
+from tauraft.types import MemberHealth as MemberHealth
+from tauraft.types import MemberKeys as MemberKeys
+from tauraft.types import Owner as Owner
+from tauraft.types import Page as Page
+from tauraft.types import Revision as Revision
+from tauraft.types import Rows as Rows
+from tauraft.types import Sample as Sample
+from tauraft.types import Status as Status
+from tauraft.types import StopVerdict as StopVerdict
+from tauraft.types import TableInfo as TableInfo
+from tauraft_primitives.barriers._blocking import CyclicBarrier as CyclicBarrier
+from tauraft_primitives.barriers._blocking import DoubleBarrier as DoubleBarrier
+from tauraft_primitives.barriers._blocking import Gate as Gate
+from tauraft_primitives.barriers._blocking import Latch as Latch
+from tauraft_primitives.barriers.handle import AsyncCyclicBarrier as AsyncCyclicBarrier
+from tauraft_primitives.barriers.handle import AsyncDoubleBarrier as AsyncDoubleBarrier
+from tauraft_primitives.barriers.handle import AsyncGate as AsyncGate
+from tauraft_primitives.barriers.handle import AsyncLatch as AsyncLatch
+from tauraft_primitives.barriers.messages import BarrierInfo as BarrierInfo
+from tauraft_primitives.barriers.messages import GateInfo as GateInfo
+from tauraft_primitives.barriers.messages import LatchInfo as LatchInfo
+from tauraft_primitives.barriers.messages import OnLoss as OnLoss
+from tauraft_primitives.counters._blocking import Counter as Counter
+from tauraft_primitives.counters._blocking import Ids as Ids
+from tauraft_primitives.counters.handle import AsyncCounter as AsyncCounter
+from tauraft_primitives.counters.handle import AsyncIds as AsyncIds
+from tauraft_primitives.cron._blocking import Schedules as Schedules
+from tauraft_primitives.cron._blocking import Tick as Tick
+from tauraft_primitives.cron.handle import AsyncSchedules as AsyncSchedules
+from tauraft_primitives.cron.handle import AsyncTick as AsyncTick
+from tauraft_primitives.cron.messages import JobInfo as JobInfo
+from tauraft_primitives.cron.messages import TickRow as TickRow
+from tauraft_primitives.cron.messages import TickState as TickState
+from tauraft_primitives.elections._blocking import Election as Election
+from tauraft_primitives.elections._blocking import Leading as Leading
+from tauraft_primitives.elections._blocking import RaftLeadership as RaftLeadership
+from tauraft_primitives.elections._blocking import Term as Term
+from tauraft_primitives.elections.handle import AsyncElection as AsyncElection
+from tauraft_primitives.elections.handle import AsyncLeading as AsyncLeading
+from tauraft_primitives.elections.handle import AsyncRaftLeadership as AsyncRaftLeadership
+from tauraft_primitives.elections.handle import AsyncTerm as AsyncTerm
+from tauraft_primitives.elections.messages import ElectionInfo as ElectionInfo
+from tauraft_primitives.elections.messages import Leader as Leader
+from tauraft_primitives.groups._blocking import Group as Group
+from tauraft_primitives.groups._blocking import Membership as Membership
+from tauraft_primitives.groups.handle import AsyncGroup as AsyncGroup
+from tauraft_primitives.groups.handle import AsyncMembership as AsyncMembership
+from tauraft_primitives.groups.messages import GroupInfo as GroupInfo
+from tauraft_primitives.groups.messages import GroupMember as GroupMember
+from tauraft_primitives.once._blocking import Once as Once
+from tauraft_primitives.once._blocking import Turn as Turn
+from tauraft_primitives.once.handle import AsyncOnce as AsyncOnce
+from tauraft_primitives.once.handle import AsyncTurn as AsyncTurn
 from tauraft_primitives.once.messages import OnceInfo as OnceInfo
-from tauraft_primitives.partitions._blocking import Partition as Partition, Partitioner as Partitioner
-from tauraft_primitives.partitions.handle import AsyncPartition as AsyncPartition, AsyncPartitioner as AsyncPartitioner
-from tauraft_primitives.partitions.messages import PartitionInfo as PartitionInfo, PartitionsInfo as PartitionsInfo
-from tauraft_primitives.queues._blocking import Claim as Claim, Queue as Queue
-from tauraft_primitives.queues.handle import (
-    AsyncClaim as AsyncClaim,
-    AsyncClaiming as AsyncClaiming,
-    AsyncQueue as AsyncQueue,
-)
-from tauraft_primitives.queues.messages import (
-    Enqueued as Enqueued,
-    Item as Item,
-    ItemChange as ItemChange,
-    ItemInfo as ItemInfo,
-    QueueStats as QueueStats,
-)
+from tauraft_primitives.partitions._blocking import Partition as Partition
+from tauraft_primitives.partitions._blocking import Partitioner as Partitioner
+from tauraft_primitives.partitions.handle import AsyncPartition as AsyncPartition
+from tauraft_primitives.partitions.handle import AsyncPartitioner as AsyncPartitioner
+from tauraft_primitives.partitions.messages import PartitionInfo as PartitionInfo
+from tauraft_primitives.partitions.messages import PartitionsInfo as PartitionsInfo
 from tauraft_primitives.rates._blocking import RateLimit as RateLimit
 from tauraft_primitives.rates.handle import AsyncRateLimit as AsyncRateLimit
 from tauraft_primitives.rates.messages import RateInfo as RateInfo
-from tauraft_primitives.rwlocks._blocking import (
-    RwDecorators as RwDecorators,
-    RwHold as RwHold,
-    RwLock as RwLock,
-    RwMode as RwMode,
-)
-from tauraft_primitives.rwlocks.handle import (
-    AsyncRwDecorators as AsyncRwDecorators,
-    AsyncRwHold as AsyncRwHold,
-    AsyncRwLock as AsyncRwLock,
-    AsyncRwMode as AsyncRwMode,
-)
+from tauraft_primitives.kv._blocking import KV as KV
+from tauraft_primitives.kv.handle import AsyncKV as AsyncKV
+from tauraft_primitives.kv.handle import Batch as Batch
+from tauraft_primitives.kv.messages import Compare as Compare
+from tauraft_primitives.kv.messages import Entry as Entry
+from tauraft_primitives.kv.messages import KeySize as KeySize
+from tauraft_primitives.kv.messages import LeaseInfo as LeaseInfo
+from tauraft_primitives.kv.messages import PutResult as PutResult
+from tauraft_primitives.kv.messages import TransactionResult as TransactionResult
+from tauraft_primitives.kv.transaction import Transaction as Transaction
+from tauraft_primitives.leases._blocking import Lease as Lease
+from tauraft_primitives.leases.handle import AsyncLease as AsyncLease
+from tauraft_primitives.queues._blocking import Claim as Claim
+from tauraft_primitives.queues._blocking import Queue as Queue
+from tauraft_primitives.queues.handle import AsyncClaim as AsyncClaim
+from tauraft_primitives.queues.handle import AsyncClaiming as AsyncClaiming
+from tauraft_primitives.queues.handle import AsyncQueue as AsyncQueue
+from tauraft_primitives.queues.messages import Enqueued as Enqueued
+from tauraft_primitives.queues.messages import Item as Item
+from tauraft_primitives.queues.messages import ItemChange as ItemChange
+from tauraft_primitives.queues.messages import ItemInfo as ItemInfo
+from tauraft_primitives.queues.messages import QueueStats as QueueStats
+from tauraft_primitives.locks._blocking import Lock as Lock
+from tauraft_primitives.locks._blocking import LockAll as LockAll
+from tauraft_primitives.locks.handle import AsyncLock as AsyncLock
+from tauraft_primitives.locks.handle import AsyncLockAll as AsyncLockAll
+from tauraft_primitives.locks.messages import LockBreak as LockBreak
+from tauraft_primitives.locks.messages import LockInfo as LockInfo
+from tauraft_primitives.rwlocks._blocking import RwDecorators as RwDecorators
+from tauraft_primitives.rwlocks._blocking import RwHold as RwHold
+from tauraft_primitives.rwlocks._blocking import RwLock as RwLock
+from tauraft_primitives.rwlocks._blocking import RwMode as RwMode
+from tauraft_primitives.rwlocks.handle import AsyncRwDecorators as AsyncRwDecorators
+from tauraft_primitives.rwlocks.handle import AsyncRwHold as AsyncRwHold
+from tauraft_primitives.rwlocks.handle import AsyncRwLock as AsyncRwLock
+from tauraft_primitives.rwlocks.handle import AsyncRwMode as AsyncRwMode
 from tauraft_primitives.rwlocks.messages import RwLockInfo as RwLockInfo
 from tauraft_primitives.semaphores._blocking import Semaphore as Semaphore
 from tauraft_primitives.semaphores.handle import AsyncSemaphore as AsyncSemaphore
 from tauraft_primitives.semaphores.messages import SemaphoreInfo as SemaphoreInfo
-
-from . import (
-    backup_stores as backup_stores,
-    cli as cli,
-    client as client,
-    commands as commands,
-    config as config,
-    console as console,
-    core as core,
-    discovery as discovery,
-    engine as engine,
-    errors as errors,
-    events as events,
-    facade as facade,
-    fencing as fencing,
-    formation as formation,
-    fsm as fsm,
-    handle as handle,
-    holds as holds,
-    hookspecs as hookspecs,
-    http as http,
-    keys as keys,
-    limits as limits,
-    node as node,
-    protocol as protocol,
-    records as records,
-    server as server,
-    simulator as simulator,
-    storage as storage,
-    testing as testing,
-    tracing as tracing,
-    transport as transport,
-    types as types,
-    util as util,
-)
+from . import backup_stores as backup_stores
+from . import cli as cli
+from . import client as client
+from . import commands as commands
+from . import config as config
+from . import console as console
+from . import core as core
+from . import discovery as discovery
+from . import engine as engine
+from . import errors as errors
+from . import events as events
+from . import facade as facade
+from . import fencing as fencing
+from . import formation as formation
+from . import fsm as fsm
+from . import handle as handle
+from . import holds as holds
+from . import hookspecs as hookspecs
+from . import http as http
+from . import keys as keys
+from . import limits as limits
+from . import node as node
+from . import protocol as protocol
+from . import records as records
+from . import server as server
+from . import simulator as simulator
+from . import storage as storage
+from . import testing as testing
+from . import tracing as tracing
+from . import transport as transport
+from . import types as types
+from . import util as util
