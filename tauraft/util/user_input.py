@@ -87,7 +87,19 @@ def seconds(text: str) -> float:
     units = [unit for _, unit in parts]
     if end < len(typed) or not parts or not _SECONDS.keys() >= set(units) or (len(parts) > 1 and "" in units):
         raise ValueError(f"expected a number of seconds, or a duration with a unit like 10s or 5m, got {typed!r}")
+    if _may_mean_months(typed):
+        raise ValueError(f"a capital M can mean months, which vary in length; write m for minutes, got {typed!r}")
     return sum(float(value) * _SECONDS[unit] for value, unit in parts)
+
+
+def _may_mean_months(duration: str) -> bool:
+    """Return whether a valid duration has the unit ``M``, neither after hours nor before seconds, as ``1H30M`` has it."""
+    units = re.findall("[A-Za-z]+", duration)
+    sizes = [0, *(_SECONDS[unit.lower()] for unit in units), 0]
+    return any(
+        unit == "M" and sizes[place] != _SECONDS["h"] and not 0 < sizes[place + 2] <= 1
+        for place, unit in enumerate(units)
+    )
 
 
 def whole(text: str) -> int:

@@ -34,6 +34,8 @@ Check = Callable[..., tuple[object, str, str]]
 def check(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Check:
     """Return a function that writes a crontab, runs a command on it, and returns the exit code, stdout and stderr."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("time.timezone", 0)
+    monkeypatch.setattr("time.altzone", 0)
 
     def check(text: str, *options: str, file: str = "jobs", command: str = "check") -> tuple[object, str, str]:
         (tmp_path / file).parent.mkdir(exist_ok=True)
@@ -76,6 +78,16 @@ def test_only_the_json_has_the_zone_of_an_interval(check: Check) -> None:
     text = "CRON_TZ=Asia/Tokyo\n@every 1d true\n@daily false\n"
     assert re.findall(r"line \d, (.*)", check(text)[1]) == ["@every 1d", "@daily Asia/Tokyo"]
     assert [job["timezone"] for job in json.loads(check(text, "--json")[1])["jobs"]] == ["Asia/Tokyo"] * 2
+
+
+@pytest.mark.parametrize("command", ["check", "run"])
+def test_a_host_with_summer_time_refuses_a_time_of_day_without_a_zone(
+    check: Check, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("time.altzone", -3_600)
+    code, _, errors = check("30 2 * * * true\n", command=command)
+    assert code != 0
+    assert "jobs:1: this host is not on UTC" in errors
 
 
 def test_ordinary_commands_need_no_option(check: Check) -> None:

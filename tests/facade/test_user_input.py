@@ -238,3 +238,14 @@ def test_an_out_of_range_ip_address_is_refused_and_not_treated_as_a_host_name(ad
 def test_ambiguous_numbers_and_nan_are_refused(read: Callable[[str], float], text: str) -> None:
     with pytest.raises(ValueError, match=f"got {text!r}"):
         read(text)
+
+
+@pytest.mark.parametrize("typed", ["6M", "6 M", "1M2d", "1M 12h", "1d6M"])
+def test_a_capital_m_that_may_mean_months_is_refused(typed: str) -> None:
+    with pytest.raises(ValueError, match="can mean months"):
+        seconds(typed)
+
+
+@pytest.mark.parametrize(("typed", "meaning"), [("1H30M", 5_400), ("1M30S", 90), ("6MIN", 360), ("500MS", 0.5)])
+def test_capital_units_with_one_meaning_are_accepted(typed: str, meaning: float) -> None:
+    assert seconds(typed) == meaning

@@ -139,11 +139,11 @@ def _interval(text: str) -> int:
             raise ValueError("expected a space after @every and a unit after the number")
         interval = round(parse_seconds(text[len("@every") :]) * SECOND_US)
     except (ValueError, OverflowError, IndexError):
-        if re.search(r"[\d ](mo|month|y|yr|year)s?$", text, re.IGNORECASE):
+        if re.search(r"[\d ](mo|month|y|yr|year)s?$", text, re.IGNORECASE) or re.search(r"[\d ]M(?![A-Za-z])", text):
             raise _invalid(
                 "every",
                 f"invalid interval {text!r}: months and years vary in length; use a cron expression, such as "
-                "'0 0 1 */3 *' for every third month",
+                "'0 0 1 */3 *' for every third month. Minutes are written with a small m",
             ) from None
         raise _invalid(
             "every", f"invalid interval {text!r}: expected a form like '@every 30s', '@every 1h30m' or '@every 1d'"

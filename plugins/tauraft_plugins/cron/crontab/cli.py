@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import time  # noqa: TID251 - only for the host's time zone
 from collections.abc import Callable
-from datetime import datetime
 from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
@@ -118,7 +118,7 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
     from tauraft.handle import Supervisor
     from tauraft_plugins.cron.crontab.commands import host_problems, own_environment, possible_users
     from tauraft_plugins.cron.crontab.names import similar_names
-    from tauraft_plugins.cron.crontab.parser import Remark, parse
+    from tauraft_plugins.cron.crontab.parser import parse
 
     Supervisor.check_platform("running or checking a crontab")
     with file.open("rb") as opened:
@@ -128,18 +128,13 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
     path = Path(os.path.abspath(file))
     if system is None and (path.parent.name == "cron.d" or path.parts[-2:] == ("etc", "crontab")):
         system = True
-    crontab = parse(content, has_users=bool(system))
+    crontab = parse(content, has_users=bool(system), host_offsets_s=(-time.timezone, -time.altzone))
     entries, errors, warnings = crontab.entries, crontab.errors, crontab.warnings
     inherited = own_environment() if keep_env else {}
     (errors if will_run else warnings).extend(host_problems(entries))
     if system is None:
         errors.extend(possible_users(entries, inherited))
     warnings.extend(similar_names(entries))
-    unzoned = [entry.line for entry in entries if entry.uses_zone and "CRON_TZ" not in entry.variables]
-    if unzoned and any(datetime(2026, month, 1).astimezone().utcoffset() for month in (1, 7)):
-        warnings.append(
-            Remark(unzoned[0], "the schedule is in UTC, not in this host's time zone; set CRON_TZ above it")
-        )
     if errors:
         lines = [f"{file}:{error.line}: {error.text}" for error in sorted(errors)]
         raise InvalidArgument("\n".join([f"{file} cannot be used:", *lines]), option="file")

@@ -109,6 +109,8 @@ def test_a_command_is_split_and_unescaped_as_cron_does(text: str, command: str, 
         (b"*/5 * * * * * root x", "another time field"),
         (b"0 0 9 * * MON-FRI root x", "another time field"),
         (b"@every 1h 30m root x", "another time field"),
+        (b"@reboot root x", "@reboot cannot run"),
+        (b"@every 6M root x", "months"),
         (b"@often root x", "unknown schedule"),
         (b"@daily root", "command is missing"),
         (b"@daily -n root -q", "command is missing"),
@@ -145,7 +147,6 @@ def test_each_bad_line_is_reported_with_its_cause(line: bytes, cause: str) -> No
         ("A=1\n@daily x\nPATH=/bin", "PATH has no effect"),
         ("# tauraft-name: a\n#@daily a\n@daily b", "directly above a command"),
         ("@daily a # tauraft-name: a\n@daily b", "on a line of its own"),
-        ("@reboot x", "@reboot is not run"),
         ("@daily x $(date +%F)", "write \\%"),
         ("@daily echo '5% more'", "write \\%"),
     ],
@@ -153,6 +154,30 @@ def test_each_bad_line_is_reported_with_its_cause(line: bytes, cause: str) -> No
 def test_a_line_that_does_not_do_what_it_seems_to_gets_a_warning(line: str, cause: str) -> None:
     (warning,) = parse(line.encode(), has_users=False).warnings
     assert cause in warning.text
+
+
+@pytest.mark.parametrize(
+    ("text", "hours", "lines"),
+    [
+        ("* * * * * x\n30 2 * * * x\n@daily y", (1, 2), [2]),
+        ("30 2 * * * x", (0, 1), [1]),
+        ("30 2 * * * x", (0, 0), []),
+        ("CRON_TZ=UTC\n30 2 * * * x", (1, 2), []),
+        ("CRON_TZ=\n30 2 * * * x", (1, 2), [2]),
+        ("TZ=Europe/Berlin\n30 2 * * * x", (1, 2), [2]),
+        ("*/5 * * * * x\n@hourly y\n@every 1d z", (-5, -4), []),
+        ("*/15 * * * * x\n@hourly y", (5.5, 5.5), [2]),
+        ("0 */2 * * * x\n0 */3 * * * y", (8, 8), [2]),
+        ("* * * * MON x", (1, 2), [1]),
+        ("* * 1 * * x", (1, 2), [1]),
+        ("* * * JAN * x", (1, 2), [1]),
+    ],
+)
+def test_a_line_needs_cron_tz_if_the_zone_of_the_host_would_change_its_times(
+    text: str, hours: tuple[float, float], lines: list[int]
+) -> None:
+    errors = parse(text.encode(), has_users=False, host_offsets_s=[int(one * 3_600) for one in hours]).errors
+    assert [error.line for error in errors if "CRON_TZ=" in error.text] == lines
 
 
 def test_too_many_lines_are_an_error() -> None:
