@@ -516,6 +516,11 @@ def _wraps_generator(function: Any) -> bool:
     return inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
 
 
+def is_lazy(result: object) -> bool:
+    """Return whether a function's result does its work only when it is used, as a generator or a ``map`` does."""
+    return type(result) in _LAZY_ITERATORS or _is_lazy_context_manager(result)
+
+
 def _is_lazy_context_manager(value: object) -> bool:
     """Return whether ``value`` is a context manager around a generator whose body has not begun."""
     return isinstance(value, AbstractContextManager | AbstractAsyncContextManager) and _is_unstarted(

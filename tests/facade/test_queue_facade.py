@@ -228,10 +228,13 @@ def test_put_many_is_one_command(cluster: Primitives, host: MachineHost) -> None
 
 
 @pytest.mark.parametrize("takes_an_id", [False, True])
-def test_a_large_put_many_returns_the_ids_that_its_items_have(cluster: Primitives, takes_an_id: bool) -> None:
+def test_a_large_put_many_returns_the_ids_that_its_items_have(
+    cluster: Primitives, takes_an_id: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue, bodies = cluster.queue("q"), [b"%d" % number for number in range(100)]
+    monkeypatch.setattr("tauraft_plugins.queues.fsm._id_prefix", lambda context: "now")
     revision = cluster.kv.put("k", b"")
-    earlier = queue.put(b"earlier", id=f"revision-{revision + 50}" if takes_an_id else None)
+    earlier = queue.put(b"earlier", id=f"now-{revision + 50}" if takes_an_id else None)
     put = [earlier, *queue.put_many(bodies)]
     assert [(job.id, job.body) for job in queue.claim_many(200)] == [
         (one.id, body) for one, body in zip(put, [b"earlier", *bodies], strict=True)

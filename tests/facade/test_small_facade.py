@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -13,11 +14,13 @@ import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, RowChange, State
 from tauraft.facade._blocking.primitives import Primitives
+from tauraft.testing import MemoryCluster
 from tauraft.types import NOBODY, GroupMember
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.rates.fsm import Rates
 from tauraft_primitives.groups.handle import _Present
 from tauraft_primitives.groups.messages import MemberRow
+from tauraft_primitives.once.messages import Begin, Finish
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread, all_of
 from tests.facade.facades import awaited, blocking, end_session
@@ -109,9 +112,47 @@ def test_once_passes_to_the_next_caller_if_the_function_raises(cluster: Primitiv
     with pytest.raises(ZeroDivisionError):
         runs.value()
     assert waits.value() == b"of the next"
+
+
+@pytest.mark.parametrize(
+    ("result", "error"),
+    [(5, TypeError), ("\ud800", errors.InvalidArgument), (bytes((1 << 20) + 1), errors.TooLarge)],
+    ids=["int", "no UTF-8", "too large"],
+)
+def test_once_does_not_repeat_work_whose_result_is_invalid(
+    cluster: Primitives, result: Any, error: type[Exception]
+) -> None:
+    once = cluster.once("x")
+    with pytest.raises(error, match="counts as done"):
+        once.run(lambda turn: result)
+    with pytest.raises(errors.Refused, match=error.__name__) as refused:
+        once.run(lambda turn: b"again")
+    assert refused.value.code == "no-result"
+    assert once.forget()
+    assert once.run(lambda turn: b"again") == b"again"
+
+
+def test_once_does_not_repeat_work_whose_result_exceeds_the_quota() -> None:
+    with MemoryCluster() as cluster:
+        cluster.set_quota(1 << 20)
+        others = {name: cluster.submit(Begin(name)).token for name in "abcdefghijkl"}
+
+        def use_up_the_reserve(turn: tauraft.Turn) -> bytes:
+            with suppress(errors.QuotaExceeded):
+                for name, token in others.items():
+                    cluster.submit(Finish(name, token, bytes(1 << 20)))
+            return bytes(1 << 20)
+
+        with pytest.raises(errors.QuotaExceeded, match="counts as done"):
+            cluster.once("x").run(use_up_the_reserve)
+        assert cluster.once("x").info().state == "done"
+
+
+def test_once_leaves_work_undone_if_its_result_is_lazy(cluster: Primitives) -> None:
+    work: Any = lambda turn: map(print, ["never"])  # noqa: E731 - the annotation permits the wrong type
     with pytest.raises(TypeError):
-        cluster.once("y").run(lambda turn: 5)  # type: ignore[arg-type, return-value]
-    assert cluster.once("y").info().state == "idle"
+        cluster.once("x").run(work)
+    assert cluster.once("x").info().state == "idle"
 
 
 @on_both_backends

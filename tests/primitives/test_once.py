@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from tauraft.errors import InvalidArgument, NotHolder, TooLarge
+from tauraft.errors import InvalidArgument, NotHolder, Refused, TooLarge
 from tauraft.testing import check_fsm
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.once.fsm import Once
@@ -37,6 +37,19 @@ def replica() -> Harness:
 def three(replica: Harness) -> tuple[list[SessionOf], list[Reply[Begun]]]:
     sessions = [replica.open() for _ in range(3)]
     return sessions, [session.run(Begin("x")) for session in sessions]
+
+
+def test_work_that_finishes_with_an_error_refuses_waiters_and_later_callers(replica: Harness) -> None:
+    sessions, turns = three(replica)
+    sessions[0].run(Finish("x", turns[0].value.token, ttl=5, error="not bytes"))
+    replica.restore()
+    for turn in (*turns[1:], sessions[0].run(Begin("x"))):
+        with pytest.raises(Refused, match="not bytes"):
+            _ = turn.value
+    info = replica.query(AskOnce("x"))
+    assert (info.state, info.result) == ("done", None)
+    replica.advance(6)
+    assert sessions[0].run(Begin("x")).value.token
 
 
 def test_one_caller_runs_and_all_waiters_get_the_result_in_one_commit(replica: Harness) -> None:

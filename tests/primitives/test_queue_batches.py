@@ -36,4 +36,4 @@ def test_a_batch_of_items_stores_the_rows_of_a_transaction(options: dict[str, An
         return {table.name: dict(table) for table in player.replica.machine.tables}
 
     singles = Transaction(tuple(registry.encode(Enqueue("q", body, **options)) for body in BODIES))
-    assert rows_after(Enqueue("q", BODIES[0], more=tuple(BODIES[1:]), **options)) == rows_after(singles)
+    assert rows_after(Enqueue("q", BODIES[0], more=tuple(BODIES[1:]), dates_ids=True, **options)) == rows_after(singles)

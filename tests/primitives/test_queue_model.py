@@ -58,6 +58,7 @@ class ModelItem:
     token: int | None = None
     claimed_by: Any = None  # the reply of the claim
     is_interrupted: bool = False
+    is_buried: bool = False
     forgotten_at: float = 0.0  # for an acknowledged item: when its id may be used again
 
 
@@ -115,7 +116,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def next_for(self, wanted: tuple[str, ...] | None) -> ModelItem | None:
         return None if self.paused else self.best(wanted)
 
-    def die(self, item: ModelItem) -> None:
+    def die(self, item: ModelItem, *, is_buried: bool = False) -> None:
+        item.is_buried = is_buried
         item.state, item.due, item.expires, item.token = "dead", None, None, None
 
     def take(self, claimer: ModelWaiter) -> bool:
@@ -192,12 +194,18 @@ class QueueAgainstModel(RuleBasedStateMachine):
         lives = None if ttl is None else self.lasting(ttl)
         remembered = self.lasting(dedupe) if dedupe else 0
         command = Enqueue("q", b"x", id_, late, priority, group, remembered, lives)
-        answer = self.sessions[0].run(command).value
+        reply = self.sessions[0].run(command)
+        if dead := next((item for item in self.items if item.id == id_ and item.state == "dead"), None):
+            if dead.is_buried or self.max_attempts == 1:
+                with pytest.raises(errors.Refused, match="a dead letter has that id"):
+                    _ = reply.value
+                return
+            dead.state = "purged"
+        answer = reply.value
         taken = [
             item
             for item in self.items
-            if item.id == id_
-            and (item.state in (*PRESENT, "dead") or (item.state == "acked" and self.now < item.forgotten_at))
+            if item.id == id_ and (item.state in PRESENT or (item.state == "acked" and self.now < item.forgotten_at))
         ]
         assert answer.duplicate == bool(taken)
         if taken:
@@ -272,7 +280,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         if how == "ack":
             self.acknowledge(item)
         elif how == "bury" and not item.is_interrupted:
-            self.die(item)
+            self.die(item, is_buried=True)
         elif how == "extend":
             item.due = item.due if item.is_interrupted else self.now + longer
         else:

@@ -2,21 +2,7 @@
 
 import pytest
 
-from tauraft.commands import Enqueue
 from tauraft.testing import MemoryCluster
-
-
-@pytest.mark.parametrize("is_dead", [False, True])
-def test_duplicate_puts_are_logged_once_if_a_dead_letter_has_the_id(is_dead, caplog):
-    with MemoryCluster() as cluster:
-        queue = cluster.queue("mail")
-        queue.put("first", id="a")
-        if is_dead:
-            with queue.claim() as item:
-                item.bury("invalid")
-        for _ in range(3):
-            assert cluster.submit(Enqueue("mail", b"later", "a")).duplicate
-    assert caplog.text.count("item 'a' was not added to queue 'mail'") == is_dead
 
 
 @pytest.mark.parametrize("is_rescheduled", [False, True])

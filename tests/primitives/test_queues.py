@@ -456,7 +456,6 @@ def test_an_item_over_max_attempts_is_dead_lettered_and_can_be_redriven(replica:
     (item,) = replica.query(Dead("q", 10)).items
     assert (item.id, item.body, item.attempts, item.reason) == ("i", b"a", 3, "max-attempts")
     assert item.history == ("nack: boom", "visibility ran out", "session lost")
-    assert put(alice, "b", id="i").duplicate is True
     assert alice.run(Redrive("q", 10)).value.count == 1
     again = claim(alice)
     assert again is not None
@@ -732,11 +731,30 @@ def test_an_id_is_remembered_for_dedupe_for_after_its_ack(replica: Harness) -> N
 
 def test_a_generated_item_id_does_not_collide_with_an_existing_one(replica: Harness) -> None:
     alice = replica.open()
-    guessed = f"revision-{replica.machine.revision + 2}"
+    guessed = f"{replica.wall_ns // 1_000:x}-{replica.machine.revision + 2}"
     put(alice, "a", id=guessed)
     made_up = put(alice, "b").id
     assert made_up == guessed + "'"
     assert claim_bodies(alice) == ["a", "b"]
+
+
+@pytest.mark.parametrize("options", [{}, {"more": (b"",), "dates_ids": True}], ids=["one", "batch"])
+def test_a_later_cluster_generates_other_ids_at_the_same_revisions(options: dict[str, Any]) -> None:
+    ids = []
+    for later_ns in (0, 1_000):
+        replica = Harness(Queues)
+        replica.wall_ns += later_ns
+        session = replica.open()
+        put(session, **options)
+        ids.append({item.id for item in session.run(TakeItems("q", count=2)).value})
+    assert ids[0] and ids[0].isdisjoint(ids[1])
+
+
+def test_a_batch_without_dated_ids_gets_the_ids_that_its_sender_computes(replica: Harness) -> None:
+    session = replica.open()
+    first = put(session, more=(b"",)).revision
+    claimed = session.run(TakeItems("q", count=2)).value
+    assert [item.id for item in claimed] == [f"revision-{first}", f"revision-{first + 1}"]
 
 
 def test_deleting_a_queue_forgets_only_the_ids_that_were_put_before_it_began(replica: Harness) -> None:
@@ -1032,7 +1050,7 @@ def test_no_operation_looks_through_the_items_of_a_queue(replica: Harness, monke
 @pytest.mark.parametrize("options", [{}, {"delay": 5.0, "ttl": 9.0}, {"group": "g", "headers": {"a": "b"}}])
 def test_several_bodies_in_one_command_give_the_same_rows_as_a_transaction(options: dict[str, Any]) -> None:
     one, other = Harness(Queues), Harness(Queues)
-    first = put(one.open(), "a", more=(b"b", b"c"), **options)
+    first = put(one.open(), "a", more=(b"b", b"c"), dates_ids=True, **options)
     parts = [other.registry.encode(Enqueue("q", body, **options)) for body in (b"a", b"b", b"c")]
     other.open().run(Transaction(tuple(parts)))
     assert one.machine.row_digests()[Queues.fsm_name] == other.machine.row_digests()[Queues.fsm_name]

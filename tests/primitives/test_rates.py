@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from fractions import Fraction
 from typing import Any
 
@@ -71,6 +72,19 @@ def test_tokens_granted_to_a_lost_session_are_not_refunded(replica: Harness) -> 
     assert alice.run(TakeTokens("r", 1.0, 2, 2)).is_done
     alice.end()
     assert not bob.run(TryTokens("r", 1.0, 2)).value
+
+
+@pytest.mark.parametrize("level", [7, 8])
+def test_a_full_bucket_takes_other_numbers_from_level_8_on(level: int) -> None:
+    replica = Harness(Rates, level=level)
+    alice = replica.open()
+    for name in "abr":  # the next request deletes only the first two
+        alice.run(TryTokens(name, 1.0, 1))
+    replica.advance(2)
+    reply = alice.run(TryTokens("r", 1.0, 3, 3))
+    with pytest.raises(Mismatch) if level == 7 else nullcontext():
+        assert reply.value
+        assert not alice.run(TryTokens("r", 1.0, 3)).value
 
 
 def test_another_rate_is_a_mismatch_until_it_is_retuned(replica: Harness) -> None:

@@ -4,6 +4,8 @@ The work is either not started, running under a fencing token, or done with a st
 queue, and the commit that finishes the work sends the result to all of them. If the runner gives up, loses its session,
 or stops waiting before it learns that it was chosen, the next waiter runs the work. A result is kept until it is
 forgotten, or until its ttl expires.
+
+Work whose result could not be stored is done all the same. Its callers get an error in place of the result.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar, Literal
 
-from tauraft.errors import NotHolder
+from tauraft.errors import NotHolder, Refused
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
 from tauraft.fsm.wording import worded
@@ -51,6 +53,7 @@ class Run:
     since_ns: int
     finished_ns: int = 0
     result: bytes = b""
+    error: str | None = None  # why the result of finished work could not be stored
 
 
 class Once(IssuesTokens, FSM, name=ONCE, version=1):
@@ -66,6 +69,8 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         ticket = context.wait(Begin)
         run = self.runs.get(command.name)
         if run is not None and run.state == "done":
+            if run.error:
+                raise _no_result(command.name, run)
             return Begun(0, run.result)
         waiter = Waiter(ticket, replace(command.who, session=ticket.session), command.attempt)
         if run is None:
@@ -90,13 +95,13 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
     def finish(self, command: Finish, context: Context) -> None:
         run = self._running(command.name, command.token, context)
         self._end_turn(command.name, run)
-        done = replace(run, state="done", finished_ns=context.wall_ns, result=command.result)
+        done = replace(run, state="done", finished_ns=context.wall_ns, result=command.result, error=command.error)
         self.runs[command.name] = done
         if command.ttl is not None:
             context.schedule(command.name, context.now_ns + int(command.ttl * 1e9), ForgetOnce(command.name))
         for key, waiter in list(self.waiters.under(command.name)):
             del self.waiters[key]
-            context.answer(waiter.ticket, Begun(0, command.result))
+            context.answer(waiter.ticket, _no_result(command.name, done) if done.error else Begun(0, done.result))
 
     @applies(GiveUpTurn, uses_reserve=True)
     def give_up(self, command: GiveUpTurn, context: Context) -> None:
@@ -144,7 +149,8 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         since = instant(run.since_ns)
         if run.state == "running":
             return OnceInfo(query.name, "running", run.owner, run.token, since, None, None, waiters)
-        return OnceInfo(query.name, "done", run.owner, run.token, since, instant(run.finished_ns), run.result, waiters)
+        result = None if run.error else run.result
+        return OnceInfo(query.name, "done", run.owner, run.token, since, instant(run.finished_ns), result, waiters)
 
     # ---- granting and ending turns ----
 
@@ -180,3 +186,11 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
                 )
             )
         return run
+
+
+def _no_result(name: str, run: Run) -> Refused:
+    return Refused(
+        "no-result",
+        f"the work {name!r} is done, but its result could not be stored ({run.error}); correct that, and call "
+        "forget() if the work should run again",
+    )

@@ -160,9 +160,9 @@ def _not_changed(name: str, id_: str, state: ItemStatus | None, revision: int | 
 
 @queue.command()
 @click.argument("name")
-@click.option("--limit", default=100, help="List at most this many.")
+@click.option("--limit", type=int, help="List at most this many.")
 @pass_client
-def dead(client: Client, name: str, limit: int) -> Output:
+def dead(client: Client, name: str, limit: int | None) -> Output:
     """List the dead-lettered items of the queue NAME, with the reasons."""
     items = client.queue(name).dead(limit)
     lines = [

@@ -38,7 +38,7 @@ from heapq import heapify, heappop, heappush
 from itertools import chain, islice, takewhile
 from typing import Any, ClassVar, Final
 
-from tauraft.errors import InvalidCommand, StaleClaim
+from tauraft.errors import InvalidCommand, Refused, StaleClaim
 from tauraft.fsm import (
     FSM,
     Context,
@@ -59,10 +59,12 @@ from tauraft.types import Sample
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (
     CANCELLED,
+    DATES_IDS,
     ITEMS_BY_ID,
     MAX_PRIORITY,
     PLUGINS_CONTROL_ITEMS,
     QUEUES,
+    UNDATED,
     Ack,
     AckedBy,
     AckMany,
@@ -130,6 +132,7 @@ DELETES_HISTORY: Final = (
 DEAD_LETTERS_AT_ONCE: Final = 6  # below this cluster level, only a claim dead-letters an exhausted item
 BETWEEN_SWEEPS_NS: Final = 20_000_000
 DOUBTS_WAITERS: Final = 7  # from this cluster level on, a request gets no item while its worker may be dead
+PUT_MEETS_DEAD: Final = 8  # from this cluster level on, a put with a dead letter's id replaces it or is refused
 MAX_PASSED_OVER: Final = 25  # how many requests in doubt one item passes at a time; a timer then offers it again
 SESSION_LOST: Final = "session lost"
 TIMED_OUT: Final = "visibility ran out"
@@ -184,8 +187,11 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if command.more:
             return self._enqueue_all(command, context)
         queue, order = command.queue, context.revision
-        id_ = self._new_id(queue, order) if command.id is None else command.id
+        id_ = self._new_id(queue, order, context) if command.id is None else command.id
         known = self.items.get((queue, id_))
+        if known is not None and known.state == "dead" and context.level >= PUT_MEETS_DEAD:
+            self._discard_dead_letter((queue, id_), known, context)
+            known = self.items.get((queue, id_))
         if known is not None:
             if known.state == "dead":
                 context.log(
@@ -201,15 +207,31 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         self._offer(queue, places, context)
         return Enqueued(id_, False, order)
 
+    def _discard_dead_letter(self, key: Key, row: ItemRow, context: Context) -> None:
+        """Free a dead letter's id for a new item, or refuse that item if the work must not be begun again."""
+        if row.reason != MAX_ATTEMPTS:
+            cause = "its worker buried it"
+        elif self._limit(key[0], context) == 1:
+            cause = "the queue has max_attempts=1"
+        else:
+            self._finish(key, row, "purged", context)  # a dead letter holds up no other item
+            return
+        raise Refused(
+            "dead-letter",
+            f"item {key[1]!r} was not added to queue {key[0]!r}: a dead letter has that id, and is not replaced "
+            f"because {cause}; reschedule or cancel the dead letter first",
+        )
+
     def _enqueue_all(self, command: Enqueue, context: Context) -> Enqueued:
         """Add several items at once.
 
         This is much faster than one command per item, because the counts are updated and waiters are served only once.
         """
         queue, first, bodies = command.queue, context.revision, (command.body, *command.more)
-        orders = {
-            (queue, generated_id(order)): order for order in [first, *[context.new_revision() for _ in bodies[1:]]]
-        }
+        # Without ``dates_ids``, the sender computes the ids from the revisions alone.
+        prefix = _id_prefix(context) if command.dates_ids else UNDATED
+        revisions = [first, *[context.new_revision() for _ in bodies[1:]]]
+        orders = {(queue, generated_id(order, prefix)): order for order in revisions}
         for key in filter(self.items.__contains__, orders):
             raise InvalidCommand(f"the queue already has an item with the id {key[1]!r}; nothing changed")
         if command.delay or command.ttl is not None or command.group is not None:
@@ -221,7 +243,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         self._count(queue, None, "delayed" if command.delay else "ready", 1 + len(command.more))
         if next(self.waiters.under(queue), None) is not None:
             self._offer(queue, places, context)
-        return Enqueued(generated_id(first), False, first)
+        return Enqueued(generated_id(first, prefix), False, first)
 
     def _add_ready(self, orders: dict[Key, int], bodies: Iterable[bytes], command: Enqueue, now_ns: int) -> list[Place]:
         """Store several items that have no timers and no group, with one write to each table."""
@@ -417,7 +439,6 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @applies(Declare, uses_reserve=True)
     def declare(self, command: Declare, context: Context) -> None:
         # The latest value wins, so that a rolling upgrade can change the setting while the old processes keep working.
-        # A semaphore, in contrast, rejects a conflicting number of permits, because its safety depends on that number.
         self._set_limit(command.queue, command.max_attempts, context)
 
     def _set_limit(self, queue: str, limit: int | None, context: Context, **changes: Any) -> None:
@@ -1033,8 +1054,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         else:
             self.queues[queue] = row
 
-    def _new_id(self, queue: str, order: int) -> str:
-        id_ = generated_id(order)
+    def _new_id(self, queue: str, order: int, context: Context) -> str:
+        id_ = generated_id(order, _id_prefix(context))
         while (queue, id_) in self.items:
             id_ += "'"
         return id_
@@ -1072,6 +1093,14 @@ def _check_level(command: CancelItem | OnDeadLetter, context: Context) -> None:
             f"{command.tag} needs cluster level {PLUGINS_CONTROL_ITEMS}, but this cluster is at level {context.level}; "
             "upgrade tauraft on all members; nothing changed"
         )
+
+
+def _id_prefix(context: Context) -> str:
+    """Return the prefix of the ids that are generated now, which is the wall clock in microseconds.
+
+    Workers use ids as idempotency keys in databases that outlive the cluster, and revisions start again in a new one.
+    """
+    return f"{context.wall_ns // 1_000:x}" if context.level >= DATES_IDS else UNDATED
 
 
 def _why_dead(row: ItemRow) -> str:

@@ -28,6 +28,7 @@ from tauraft.types import Owner
 from tauraft_primitives.rates.messages import RATES, AskRate, RateInfo, Retune, TakeTokens, TokensDue, TryTokens
 
 NANOSECONDS = 1_000_000_000
+REPLACES_FULL = 8  # from this cluster level on, a full bucket takes other numbers even before it is deleted
 MAX_FORGOTTEN = 2  # full buckets deleted per command
 
 
@@ -114,7 +115,7 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
     def retune(self, command: Retune, context: Context) -> None:
         name = command.name
         old = (command.old_rate, command.old_burst)
-        before = self.buckets.get(name) or Bucket(*old, old, 0, context.revision)
+        before = self._find(name, old, context) or Bucket(*old, old, 0, context.revision)
         after = replace(before, rate=command.rate, burst=command.burst)
         missing_ns = max(0, before.full_ns - context.now_ns) * after.period_ns // before.period_ns
         full_ns = context.now_ns + min(missing_ns, after.burst * after.period_ns)
@@ -152,9 +153,17 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
 
     # ---- helpers ----
 
+    def _find(self, name: str, wanted: tuple[float, int], context: Context) -> Bucket | None:
+        """Return the stored bucket, or None if a caller with the ``wanted`` rate and burst gets a new one."""
+        bucket = self.buckets.get(name)
+        if bucket is None or wanted == bucket.made_with or context.level < REPLACES_FULL:
+            return bucket
+        is_like_new = bucket.full_ns <= context.now_ns and (bucket.full_ns, name) in self.full
+        return None if is_like_new and self._first(name) is None else bucket
+
     def _bucket(self, command: TakeTokens | TryTokens, context: Context) -> Bucket:
         wanted = (command.rate, command.burst)
-        bucket = self.buckets.get(command.name)
+        bucket = self._find(command.name, wanted, context)
         if bucket is None:
             return Bucket(*wanted, wanted, 0, context.revision)
         if wanted not in ((bucket.rate, bucket.burst), bucket.made_with):

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import dataclasses
 from datetime import datetime
-from typing import Final, Literal
+from functools import partial
+from typing import Annotated, Final, Literal
 
 from tauraft.fsm import Command, Query
-from tauraft.fsm.checks import Checked, Duration, Name, Value
+from tauraft.fsm.checks import Checked, Duration, Name, Value, check_name
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
 ONCE: Final = "tauraft.once"
+STORES_ERRORS: Final = 8  # the cluster level from which work can be done without a result
+MAX_ERROR_BYTES: Final = 512
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -23,7 +26,7 @@ class OnceInfo:
     """The state of a piece of work that runs only once.
 
     ``runner`` is the process that runs or ran it, and ``since`` is when it started. ``result`` and ``finished`` are set
-    when the work is done.
+    when the work is done, but ``result`` stays None if it could not be stored.
     """
 
     name: str
@@ -74,12 +77,18 @@ class Finish(Checked, Command[None], fsm=ONCE, touches="name"):
     work.
 
     The result is deleted after ``ttl`` seconds, or never if that is None.
+
+    If the work is done but its result cannot be stored, ``error`` says why. ``Begin`` then raises ``Refused`` with the
+    code "no-result".
     """
 
     name: str
     token: int
     result: Value = b""
     ttl: Duration | None = None
+    error: Annotated[str, partial(check_name, most=MAX_ERROR_BYTES)] | None = dataclasses.field(
+        default=None, metadata={"tauraft_level": STORES_ERRORS}
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,8 @@ MIN_VISIBILITY_S: Final = 0.2
 ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
 PLUGINS_CONTROL_ITEMS: Final = 8  # the cluster level of ``CancelItem`` and ``OnDeadLetter``
+DATES_IDS: Final = 8  # from this cluster level on, a generated id begins with the time
+UNDATED: Final = "revision"  # the prefix of a generated id that does not begin with the time
 MAX_ATTACHED_BYTES: Final = 16 << 10  # one log entry may copy the attached commands of hundreds of items
 FIRST_DELAY_S: Final = 1.0
 LONGEST_DELAY_S: Final = 600.0
@@ -162,8 +164,11 @@ class QueueStats:
 class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
     """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one.
 
-    ``put_many`` passes the bodies of further items in ``more``. Those items have the same options as the first. They
-    get the revisions that follow the first item's, and ids from ``generated_id``.
+    If a dead letter has the ``id``, the item replaces it or is refused, as with ``queue.put``.
+
+    ``put_many`` passes the bodies of further items in ``more``. Those items have the same options as the first, and get
+    the revisions that follow the first item's. Each id consists of a common prefix, a hyphen and the item's revision.
+    Set ``dates_ids`` to make that prefix the time. Otherwise it is "revision", and a new cluster repeats the ids.
     """
 
     queue: Name
@@ -176,6 +181,7 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
     ttl: Duration | None = None
     headers: Annotated[Mapping[str, str], _check_headers] = field(default_factory=dict)
     more: tuple[bytes, ...] = field(default=(), repr=False, metadata={"tauraft_level": 3})
+    dates_ids: bool = field(default=False, repr=False, metadata={"tauraft_level": DATES_IDS})
 
     if TYPE_CHECKING:  # ``Checked`` converts a timedelta, so the constructor accepts more than the fields hold.
 
@@ -191,6 +197,7 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
             ttl: float | timedelta | None = None,
             headers: Mapping[str, str] = ...,
             more: tuple[bytes, ...] = (),
+            dates_ids: bool = False,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -277,9 +284,9 @@ class OnDeadLetter(Checked, Command[ItemChange], fsm=QUEUES, level=PLUGINS_CONTR
         check_value(self.command, "command", MAX_ATTACHED_BYTES)
 
 
-def generated_id(revision: int) -> str:
+def generated_id(revision: int, prefix: str) -> str:
     """Return the generated id for an item that was put at ``revision``. If it is taken, the queue picks another id."""
-    return f"revision-{revision}"
+    return f"{prefix}-{revision}"
 
 
 @dataclass(frozen=True, slots=True)
