@@ -98,7 +98,7 @@ class TauraftLock(locking.Lock):
         if lock is None:
             raise tooz.NotImplemented("shared locks are not available, because the coordinator's URL has breakable=1")
         try:
-            self._holds.append(lock.acquire(timeout if blocking else 0))
+            self._holds.append(_acquire(lock, timeout if blocking else 0))
         except (tauraft.WaitTimeout, tauraft.UpgradeRefused):
             return False
         return True
@@ -172,9 +172,9 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
             raise coordination.GroupNotCreated(group_id)
         return self._cluster.group(f"tooz/{_text(group_id)}")
 
-    def _changing(self, group_id: bytes) -> tauraft.Lock:
-        """Return the lock that serializes joining and deleting a group, so that nobody joins while it is deleted."""
-        return self._cluster.lock(f"tooz-group/{_text(group_id)}")
+    def _changing(self, group_id: bytes) -> tauraft.Hold:
+        """Acquire the lock that serializes joining and deleting a group, so that nobody joins while it is deleted."""
+        return _acquire(self._cluster.lock(f"tooz-group/{_text(group_id)}"), None)
 
     def _member(self, group_id: bytes, member_id: bytes) -> tauraft.GroupMember:
         for member in self._group(group_id).members():
@@ -286,3 +286,9 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
             return TauraftLock(_text(name), self._cluster.lock(f"tooz/{_text(name)}"))
         lock = self._cluster.rwlock(f"tooz/{_text(name)}")
         return TauraftLock(_text(name), lock.write, lock.read)
+
+
+def _acquire(lock: tauraft.Lock | tauraft.RwMode, timeout: float | timedelta | None) -> tauraft.Hold:
+    """Acquire ``lock``. Raise ``Unavailable`` without a quorum, as tooz's callers expect even if they pass no timeout."""
+    hold = lock.try_acquire() if timeout is None else None
+    return lock.acquire(timeout) if hold is None else hold

@@ -8,7 +8,7 @@ from tauraft import errors
 from tauraft.client.session import GRACE_NS
 from tauraft.fsm.packing import pack_bytes
 from tauraft.limits import SECOND_NS
-from tauraft.protocol import Ask, Call, KeepAlive, Moved, Response, Submit, Withdraw
+from tauraft.protocol import AnswerKind, Ask, Call, KeepAlive, Moved, Response, Submit, Withdraw
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
 from tests.client.manual_session import TTL_NS, ManualSession
 from tests.counting import lines_of
@@ -23,6 +23,25 @@ def test_only_a_command_that_may_wait_passes_its_timeout_to_the_cluster() -> Non
     for waits in (True, None, False):
         client.submit(waits=waits, timeout_ns=SECOND_NS)
     assert [message.wait_ns for message in client.sent(Submit)] == [SECOND_NS + GRACE_NS, SECOND_NS + GRACE_NS, 0]
+
+
+@pytest.mark.parametrize(("timeout_ns", "expected"), [(None, errors.Unavailable), (10 * SECOND_NS, errors.WaitTimeout)])
+def test_a_withdrawn_command_raises_wait_timeout_only_if_it_has_a_timeout(timeout_ns, expected) -> None:
+    client = ManualSession().open()
+    command = client.submit(waits=None, timeout_ns=timeout_ns)
+    client.advance(10 * SECOND_NS)
+    client.answer(command.sequence, AnswerKind.WITHDRAWN)
+    [error] = client.errors
+    assert type(error) is expected and error.outcome == "not-applied"
+
+
+def test_a_command_without_a_timeout_may_still_wait_after_a_slow_background_command() -> None:
+    client = ManualSession().open()
+    background = client.submit(b"background", is_unwatched=True)
+    client.submit(b"claim", waits=None)
+    client.advance(10 * SECOND_NS)
+    client.answer(background.sequence)
+    assert [message.wait_ns for message in client.sent(Submit) if message.payload == b"claim"] == [0]
 
 
 def test_a_finished_command_that_cannot_wait_is_not_withdrawn_when_its_caller_is_interrupted() -> None:

@@ -67,8 +67,24 @@ def refuse(*arguments):
 async def test_a_failed_acquire_is_undone_unless_it_certainly_had_no_effect(helper, outcome, gives_back):
     holder = ScriptedHolder(outcome)
     with pytest.raises((errors.TauraftError, Interrupt)):
-        await (wait_for(holder, ACQUIRE, None, GIVE_BACK, refuse) if helper == "wait_for" else acquire(holder, refuse))
+        await (wait_for(holder, ACQUIRE, 5, GIVE_BACK, refuse) if helper == "wait_for" else acquire(holder, refuse, 5))
     assert (GIVE_BACK in holder.sent) == gives_back
+
+
+async def test_an_acquire_without_a_timeout_is_repeated_until_the_cluster_answers(caplog):
+    holder = ScriptedHolder(errors.NoLeader("no leader"), errors.Unavailable("no answer", outcome="unknown"), GRANT)
+    await acquire(holder)
+    assert holder.sent == [ACQUIRE] * 3
+    assert caplog.messages == ["still waiting for x: no leader. To fail instead, pass timeout="]
+
+
+async def test_an_acquire_without_a_timeout_raises_a_refusal():
+    with pytest.raises(errors.Overloaded):
+        await acquire(ScriptedHolder(errors.Overloaded("too many commands")))
+    still_starting = ScriptedHolder(errors.NoLeader("still starting"))
+    still_starting.now = lambda: 0
+    with pytest.raises(errors.NoLeader):
+        await acquire(still_starting)
 
 
 async def test_an_interrupted_wait_without_an_undo_sends_nothing_more():
