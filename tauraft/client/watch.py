@@ -30,6 +30,7 @@ from tauraft.client.leader_contact import LeaderContact
 from tauraft.client.row_readers import RowReader, choose_reader, readers_of, unreadable_rows
 from tauraft.engine.bridge import Feed
 from tauraft.fsm import TableName
+from tauraft.fsm.checks import check_revision
 from tauraft.fsm.codecs.codec import CodecError, compile_codec
 from tauraft.limits import MAX_KEY_BYTES
 from tauraft.protocol import (
@@ -129,12 +130,7 @@ def watch_request(
     if key is not None and (low is not None or high is not None):
         raise errors.InvalidArgument("key= cannot be combined with low= or high=; nothing was sent", option="key")
     if since_revision is not None:
-        if isinstance(since_revision, bool) or not isinstance(since_revision, int):
-            raise TypeError(f"since_revision must be int, not {type(since_revision).__name__}")
-        if since_revision < 0:
-            raise errors.InvalidArgument(
-                f"since_revision must be at least 0, got {since_revision}; nothing was sent", option="since_revision"
-            )
+        since_revision = check_revision(since_revision, "since_revision")
         if with_state:
             raise errors.InvalidArgument(
                 "pass either since_revision or with_state=True, not both; nothing was sent",

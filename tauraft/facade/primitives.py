@@ -29,7 +29,7 @@ from tauraft.facade.sigterm import AsyncSigtermGuard
 from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
-from tauraft.fsm.checks import check_count
+from tauraft.fsm.checks import check_count, check_revision
 from tauraft.fsm.declarations.misuse import misplaced_arguments
 from tauraft.handle import (
     ApplicationPhase,
@@ -49,7 +49,7 @@ from tauraft.handle import (
     despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
-from tauraft.protocol.sql_values import to_wire, unpack_rows
+from tauraft.protocol.sql_values import argument_to_wire, to_wire, unpack_rows
 from tauraft.protocol.system import Barrier
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 from tauraft.util.names import is_bundled
@@ -890,7 +890,7 @@ class AsyncPrimitives(AsyncWith):
         seconds = check_timeout(timeout)
         arguments = {
             "query": query,
-            "parameters": to_wire(tuple(parameters)),
+            "parameters": argument_to_wire(tuple(parameters), "parameters"),
             "as_of": to_wire(as_of),
             "timeout": self._caller.timeout if seconds is None else seconds,
             "stale": self._caller.only_reads or consistency == "stale",
@@ -934,7 +934,7 @@ class AsyncPrimitives(AsyncWith):
         as_bytes(prefix, "prefix")
         arguments = {
             "table": table,
-            "under": to_wire(tuple(under)),
+            "under": argument_to_wire(tuple(under), "under"),
             "prefix": prefix,
             "limit": check_count(limit, "limit", MAX_BROWSED_ROWS),
             "reverse": reverse,
@@ -1021,11 +1021,7 @@ def _check_moment(time: datetime | None, revision: int | None) -> datetime | int
     if (time is None) == (revision is None):
         raise TypeError("as_of needs either a datetime or revision=, but not both")
     if revision is not None:
-        if type(revision) is not int:
-            raise TypeError(f"revision must be int, not {type(revision).__name__}")
-        if revision < 0:
-            raise errors.InvalidArgument(f"revision must be at least 0, got {revision}", option="revision")
-        return revision
+        return check_revision(revision, "revision")
     if not isinstance(time, datetime):
         raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; pass a revision as revision=")
     if time.tzinfo is None:

@@ -13,20 +13,21 @@ To accept a ``timedelta`` in the methods of a handle, use ``check_timeout``, ``c
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields
 from datetime import timedelta
 from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, NewType, TypeAlias, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NewType, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm.declarations.hints import is_alias
 from tauraft.fsm.wording import worded
-from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES, MAX_VALUE_BYTES
+from tauraft.limits import MAX_COMMAND_BYTES, MAX_DURATION_S, MAX_NAME_BYTES, MAX_PARTS, MAX_VALUE_BYTES
 from tauraft.types import as_seconds
+from tauraft.util.shown_numbers import shown_number
 
+T = TypeVar("T")
 Check: TypeAlias = Callable[[Any, str], Any]
 
 
@@ -139,13 +140,34 @@ def check_value(value: bytes, option: str = "value", most: int = MAX_VALUE_BYTES
     return value
 
 
+def encode_batch(parts: Sequence[T], encode: Callable[[T], bytes], option: str) -> tuple[bytes, ...]:
+    """Encode the ``parts`` of one command. Raise ``TooLarge`` as soon as they cannot fit, without encoding the rest."""
+    advice = "nothing was sent. Split them into smaller batches"
+    if len(parts) > MAX_PARTS:
+        raise TooLarge(
+            f"got {len(parts):,} commands or items, but one transaction takes at most {MAX_PARTS:,}; {advice}",
+            option=option,
+        )
+    encoded, size_bytes = [], 0
+    for part in parts:
+        encoded.append(encode(part))
+        size_bytes += len(encoded[-1])
+        if size_bytes > MAX_COMMAND_BYTES:
+            raise TooLarge(
+                f"the first {len(encoded):,} of {len(parts):,} commands or items have {size_bytes} bytes, but the limit "
+                f"is {MAX_COMMAND_BYTES}; {advice}",
+                option=option,
+            )
+    return tuple(encoded)
+
+
 def check_count(count: int, option: str, most: int, least: int = 1) -> int:
     count = plain(count)
     if type(count) is not int:
         raise TypeError(f"{option} must be int, not {type(count).__name__}")
     if not least <= count <= most:
         raise InvalidArgument(
-            f"{option} is {count}; it must be from {least} to {most}; nothing was sent", option=option
+            f"{option} is {shown_number(count)}; it must be from {least} to {most}; nothing was sent", option=option
         )
     return count
 
@@ -155,12 +177,17 @@ def check_id(number: int, option: str) -> int:
     return check_count(number, option, (1 << 63) - 1)
 
 
+def check_revision(revision: int, option: str) -> int:
+    """Check that a revision is a 63-bit integer, or 0 for the state before the first write."""
+    return check_count(revision, option, (1 << 63) - 1, 0)
+
+
 def check_rate(rate: float, option: str, least: float, most: float) -> float:
     if isinstance(rate, bool) or not isinstance(rate, int | float):
         raise TypeError(f"{option} must be a number, not {type(rate).__name__}")
-    if math.isnan(rate) or not least <= rate <= most:
+    if not least <= rate <= most:  # this also refuses NaN
         raise InvalidArgument(
-            f"{option} is {rate}; it must be from {least:g} to {most:g}; nothing was sent", option=option
+            f"{option} is {shown_number(rate)}; it must be from {least:g} to {most:g}; nothing was sent", option=option
         )
     return float(rate)
 
@@ -180,7 +207,7 @@ def check_seconds(seconds: float | timedelta, option: str, least: float) -> floa
             worded(
                 "{option} must be between {least:g} and {max_duration_s:g} seconds, got {seconds}; nothing was sent",
                 option=option,
-                seconds=seconds,
+                seconds=shown_number(seconds),
                 least=least,
                 max_duration_s=MAX_DURATION_S,
             ),

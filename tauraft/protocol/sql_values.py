@@ -11,9 +11,14 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from functools import cache
+from itertools import chain
 from typing import Any, Final
 
 import msgpack
+
+from tauraft.errors import TooLarge
+from tauraft.limits import MAX_COMMAND_BYTES, MAX_DEPTH
+from tauraft.util.shown_numbers import MAX_SHOWN_BITS, shown_number
 
 _PLAIN: Final = frozenset((type(None), bool, float, str, bytes))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -40,6 +45,33 @@ def to_wire(value: Any) -> Any:
         if isinstance(value, type_):
             return {name: str(value)}
     raise TypeError(f"values of type {kind.__name__} are not supported in SQL parameters or results")
+
+
+def argument_to_wire(value: Any, option: str) -> Any:
+    """Convert a caller's value like ``to_wire``, but first raise ``TooLarge`` if it cannot be sent."""
+    # A list may occur any number of times in a value that takes little memory, so each is measured only once.
+    measured: dict[tuple[int, int], tuple[object, int]] = {}
+
+    def too_large(found: str) -> TooLarge:
+        return TooLarge(f"{option} has {found}; nothing was sent", option=option)
+
+    def least_bytes(part: Any, depth: int) -> int:
+        if isinstance(part, str | bytes):
+            return 1 + len(part)
+        if isinstance(part, int) and part.bit_length() > MAX_SHOWN_BITS:  # it would be sent as text
+            raise too_large(f"{shown_number(part)}, but the limit is {MAX_SHOWN_BITS:,} bits")
+        if isinstance(part, int | float) or not isinstance(part, list | tuple | Mapping):
+            return 1
+        if depth > MAX_DEPTH:
+            raise too_large(f"a value that is nested more than {MAX_DEPTH} levels deep, or that contains itself")
+        if (id(part), depth) not in measured:
+            items = chain.from_iterable(part.items()) if isinstance(part, Mapping) else part
+            measured[id(part), depth] = part, 1 + sum(least_bytes(item, depth + 1) for item in items)
+        return measured[id(part), depth][1]
+
+    if least_bytes(value, 0) > MAX_COMMAND_BYTES:
+        raise too_large(f"more than the limit of {MAX_COMMAND_BYTES} bytes")
+    return to_wire(value)
 
 
 def from_wire(value: Any) -> Any:

@@ -169,6 +169,10 @@ class BackupFile:
 
     def _opened(self) -> tarfile.TarFile:
         try:
+            with open(self.path, "rb") as file:
+                # ``tarfile`` would take a file of zeros for a legacy LZMA stream, and decompress all of it.
+                if file.read(1) == b"\0":
+                    raise self._refused("is not a tauraft backup, or is damaged (it begins with a zero byte)")
             return self._checked(lambda: tarfile.open(self.path))  # type: ignore[no-any-return]
         except OSError as error:
             raise self._refused(f"cannot be read ({error.strerror})") from error

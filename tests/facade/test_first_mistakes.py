@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from typing import Any
 
 import pytest
 
 import tauraft
+from tauraft.commands import Put
 from tauraft.fsm import FSM, Context, answers, applies
 from tauraft.hookspecs.plugin_finder import find_plugins
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
@@ -100,3 +102,39 @@ def test_a_name_for_barrier_raises_an_error_that_lists_the_named_barriers() -> N
     cluster: Any = tauraft.Cluster("/raft/x")
     with pytest.raises(TypeError, match=r"cyclic_barrier\(name, parties\)"):
         cluster.barrier("start")
+
+
+def test_an_oversized_batch_is_refused_before_it_is_copied() -> None:
+    body = bytes(1 << 20)
+    puts = [Put("k", body)] * 100
+    with MemoryCluster() as cluster:
+        sends = (
+            lambda: cluster.transaction(*puts),
+            lambda: cluster.kv.transaction(otherwise=puts),
+        )
+        for send in sends:
+            tracemalloc.start()
+            try:
+                with pytest.raises(tauraft.TooLarge, match="Split them into smaller batches"):
+                    send()
+                assert tracemalloc.get_traced_memory()[1] < 20 * len(body)
+            finally:
+                tracemalloc.stop()
+
+
+def test_a_huge_argument_is_refused_with_a_short_message() -> None:
+    huge = 10**5_000
+    with MemoryCluster() as cluster:
+        mistakes = (
+            lambda: cluster.counter("c").add(huge),
+            lambda: cluster.kv.put("k", b"", ttl=huge),
+            lambda: cluster.kv.watch("k", since_revision=huge),
+            lambda: cluster.rate_limit("r", huge, 1).acquire(),
+            lambda: cluster.cron("* * * * *", name="job", timezone="x" * 1_000_000)(print),
+            lambda: tauraft.Cluster("/raft/x", expect=huge),
+            lambda: tauraft.Cluster("/raft/x", session_ttl=huge),
+        )
+        for mistake in mistakes:
+            with pytest.raises(tauraft.InvalidArgument) as raised:
+                mistake()
+            assert len(str(raised.value)) < 300

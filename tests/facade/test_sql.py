@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import reduce
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +100,10 @@ async def test_async_sql_returns_current_rows_and_as_of_returns_past_ones(cluste
         (lambda c: c.sql("SELECT ?", [datetime(2026, 1, 27)]), errors.InvalidArgument),
         (lambda c: c.sql("SELECT 1", timeout=0), errors.InvalidTimeout),
         (lambda c: c.sql("SELECT ?", [b"x" * MAX_COMMAND_BYTES]), errors.TooLarge),
+        (lambda c: c.sql("SELECT ?", [reduce(lambda inner, _: [inner], range(5_000), [])]), errors.TooLarge),
+        (lambda c: c.sql("SELECT ?", [reduce(lambda inner, _: [inner] * 10, range(12), [])]), errors.TooLarge),
+        (lambda c: c.sql("SELECT ?", [{"n": 10**5_000}]), errors.TooLarge),
+        (lambda c: c.as_of(revision=10**5_000), errors.InvalidArgument),
         (lambda c: c.as_of(), TypeError),
         (lambda c: c.as_of(5), TypeError),
         (lambda c: c.as_of(datetime.now(UTC), revision=5), TypeError),

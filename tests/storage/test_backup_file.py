@@ -100,3 +100,9 @@ def test_a_foreign_unreadable_or_newer_format_file_is_refused(tmp_path: Path) ->
         with pytest.raises(InvalidArgument, match=says) as refused:
             BackupFile(path)
         assert "\n" not in str(refused.value)
+
+
+def test_a_file_of_zeros_is_refused_by_its_first_byte(tmp_path: Path) -> None:
+    (path := tmp_path / "backup.tar").write_bytes(bytes(10_000))
+    with pytest.raises(InvalidArgument, match="begins with a zero byte"):
+        BackupFile(path)

@@ -16,6 +16,7 @@ from typing import Final
 
 from tauraft.handle import clean_text
 
+_MAX_TYPED: Final = 200  # characters; the longest name has about 30
 _ADVICE: Final = "use an IANA name such as 'Europe/Berlin'"
 # An abbreviation names an offset and not a place, so it cannot say when the clocks change.
 _ABBREVIATED: Final = {
@@ -51,6 +52,8 @@ def zone_name(timezone: object) -> str:
         raise TypeError(f"timezone must be a str such as 'Europe/Berlin', or a tzinfo, not {type(timezone).__name__}")
     if timezone == "UTC":
         return timezone
+    if len(timezone) > _MAX_TYPED:
+        raise ValueError(f"there is no time zone with {len(timezone):,} characters ({timezone[:40]!r}...); {_ADVICE}")
     typed = clean_text(timezone)
     known = _zones().get(typed.lower().replace(" ", "_"), "UTC" if typed == "Z" else None)
     # tzdata has zones called EST and MST, which never change to summer time. Only their exact names select them.

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tauraft.fsm import Command, Query
+from tauraft.fsm.checks import encode_batch
 from tauraft.handle import decode_part, encode_part
 from tauraft_primitives.kv.messages import Compare, Transact, Transacted, TransactionResult
 
@@ -31,7 +32,9 @@ class Transaction:
             if not isinstance(compare, Compare):
                 raise TypeError(f"each item of when= must be a Compare, not {type(compare).__name__}")
         self._then, self._otherwise = tuple(then), tuple(otherwise)
-        self.command = Transact(tuple(when), *[tuple(map(_part, parts)) for parts in (self._then, self._otherwise)])
+        self.command = Transact(
+            tuple(when), encode_batch(self._then, _part, "then"), encode_batch(self._otherwise, _part, "otherwise")
+        )
 
     def result_of(self, done: Transacted) -> TransactionResult:
         """Decode the results of the operations in the branch that ran."""
