@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, context, propagate, trace
 
 from tauraft import errors, tracing
 from tauraft.facade._blocking.primitives import Primitives
@@ -124,6 +124,58 @@ def test_a_block_that_ends_in_another_thread_ends_its_span(cluster: Primitives, 
     InThread(block.__enter__).value()
     block.__exit__(None, None, None)
     assert len(spans.named("process mail")) == 1 and not trace.get_current_span().get_span_context().is_valid
+
+
+def test_a_claim_block_sees_the_baggage_of_its_producer_and_its_own(cluster: Primitives, spans: Recorder) -> None:
+    @contextmanager
+    def carrying(name: str, value: str) -> Iterator[None]:
+        token = context.attach(baggage.set_baggage(name, value))
+        yield
+        context.detach(token)
+
+    with carrying("tenant", "acme"):
+        cluster.queue("mail").put(b"x")
+    with carrying("region", "north"):
+        with cluster.queue("mail").claim():
+            inside = dict(baggage.get_all())
+        after = dict(baggage.get_all())
+    assert (inside, after) == ({"tenant": "acme", "region": "north"}, {"region": "north"})
+
+
+def test_a_claim_detaches_a_context_that_a_vendor_stores(
+    cluster: Primitives, spans: Recorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Datadog replaces the storage of the context, and its tokens are plain objects."""
+    cluster.queue("mail").put(b"x", id="welcome")
+    job, token, detached = cluster.queue("mail").claim(), object(), list[object]()
+    monkeypatch.setattr(context, "attach", lambda attached: token)
+    monkeypatch.setattr(context, "detach", detached.append)
+    with job:
+        pass
+    assert detached == [token] and cluster.queue("mail").get("welcome").state == "acked"
+
+
+@pytest.mark.parametrize(
+    ("owner", "step"),
+    [(Recorder, "start_span"), (Recorded, "end"), (context, "attach"), (propagate, "inject"), (propagate, "extract")],
+)
+def test_a_failing_tracer_is_logged_and_fails_no_call(
+    cluster: Primitives,
+    spans: Recorder,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    owner: object,
+    step: str,
+) -> None:
+    def fail(*arguments: object, **options: object) -> None:
+        raise RuntimeError("the exporter is broken")
+
+    monkeypatch.setattr(owner, step, fail)
+    cluster.queue("mail").put(b"x", id="welcome")
+    with cluster.lock("x"), cluster.queue("mail").claim():
+        pass
+    assert cluster.queue("mail").get("welcome").state == "acked" and cluster.lock("x").info().holder is None
+    assert "the exporter is broken" in caplog.text
 
 
 def test_waits_and_cron_runs_have_spans(cluster: Primitives, spans: Recorder) -> None:
