@@ -40,6 +40,7 @@ from django.core.management import CommandError, call_command
 from django.db import ConnectionHandler, connections, transaction
 from django.test import override_settings
 from django.utils import timezone
+from django.utils.module_loading import import_string
 
 from tauraft_integrations.django.management.commands import tauraft_worker
 from tauraft_integrations.django.tasks import (
@@ -423,6 +424,21 @@ def test_a_task_that_cannot_be_imported_is_delayed_and_eventually_fails(
             backend.get_result(result.id)
     result.refresh()
     assert result.status == "FAILED" and "cannot be imported" in result.errors[0].traceback
+
+
+@pytest.mark.parametrize("error", [KeyError("BILLING_KEY"), SystemExit("BILLING_KEY is not set")])
+def test_a_worker_goes_on_if_the_module_of_a_task_raises(
+    backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error: BaseException
+) -> None:
+    def fail_once(path: str) -> Any:
+        monkeypatch.setattr("tauraft_integrations.django.tasks.import_string", import_string)
+        raise error
+
+    broken, following = note.enqueue(), note.enqueue()
+    monkeypatch.setattr("tauraft_integrations.django.tasks.import_string", fail_once)
+    work()
+    assert [backend.get_result(result.id).status for result in (broken, following)] == ["READY", "SUCCESSFUL"]
+    assert f"cannot be imported: {type(error).__name__}: {error}" in caplog.text
 
 
 @pytest.mark.parametrize(("own_limit", "status", "dead"), [(None, "FAILED", 0), (20, "READY", 1)])

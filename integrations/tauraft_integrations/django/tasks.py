@@ -147,8 +147,8 @@ class Record:
         """Convert the record to a Django ``TaskResult``. Raises ``InvalidTask`` if the task cannot be imported."""
         try:
             task = import_string(self.path)
-        except ImportError as error:
-            raise InvalidTask(f"the task {self.path} cannot be imported: {error}") from error
+        except (Exception, SystemExit) as error:  # an import runs the module's code, which may raise anything
+            raise InvalidTask(f"the task {self.path} cannot be imported: {type(error).__name__}: {error}") from error
         if not isinstance(task, Task):
             raise InvalidTask(f"{self.path} must be a function decorated with @task, got {type(task).__name__}")
         result = TaskResult(
