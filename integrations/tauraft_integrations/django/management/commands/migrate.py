@@ -3,27 +3,38 @@
 Every host may run it at startup. The first one migrates, and the others wait and then find nothing to do. The setting
 ``TAURAFT`` is the cluster's address. ``--plan`` and ``--check`` change nothing, so they do not take the lock.
 
+Django uses only one app's command of each name. If another app has a ``migrate`` too, such as django-tenants, this one
+runs that command under the lock. ``apps.py`` makes Django choose this one, in whichever order the apps are installed.
+
 The migrating processes are often the cluster's only members. Each exits when it is done, so the last of them may find
 the cluster without a quorum. The command then fails only if there are still migrations to apply.
 """
 
 from __future__ import annotations
 
+import os
+from importlib import import_module
 from typing import Any, Final
 
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import BaseCommand, find_commands
 from django.core.management.commands import migrate
+from django.db import DEFAULT_DB_ALIAS
 
 import tauraft
 from tauraft_integrations.clusters import cluster_at
+from tauraft_integrations.django.apps import TauraftConfig
 
 # How long to wait for a cluster without a quorum. If migrations remain after the first timeout, wait longer, because a
 # slow election may be the cause.
 TIMEOUTS_S: Final = (3.0, 30.0)
 
 
-class Command(migrate.Command):
+class _UnderLock(BaseCommand):
+    """Adds the lock to the ``migrate`` command that follows this class among the bases."""
+
     _hold: tauraft.Hold | None = None
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -35,7 +46,7 @@ class Command(migrate.Command):
             raise ImproperlyConfigured('tauraft_integrations.django needs the setting TAURAFT = "tauraft:///name"')
         for timeout_s in TIMEOUTS_S:
             try:
-                with self._acquired(address, options["database"], timeout_s) as self._hold:
+                with self._acquired(address, options.get("database") or DEFAULT_DB_ALIAS, timeout_s) as self._hold:
                     super().handle(*args, **options)
                 return
             except (tauraft.Unavailable, tauraft.LockLost) as error:
@@ -68,6 +79,8 @@ class Command(migrate.Command):
                 continue
 
     def _is_something_left(self, *args: Any, **options: Any) -> bool:
+        if "check_unapplied" not in options:
+            return True  # another app's command has no --check
         if options.get("run_syncdb") or options.get("prune"):
             return True  # --check cannot tell whether these options have work to do
         try:
@@ -75,3 +88,23 @@ class Command(migrate.Command):
         except SystemExit:
             return True
         return False
+
+
+class Command(_UnderLock, migrate.Command):
+    def __new__(cls, *args: Any, **options: Any) -> Any:
+        # The other command is loaded only now, because its module may import this one.
+        other = _command_of_another_app() if cls is Command else None
+        if other is None:
+            return super().__new__(cls)
+        locking = other if issubclass(other, _UnderLock) else type("Command", (_UnderLock, other), {})
+        return locking(*args, **options)
+
+
+def _command_of_another_app() -> type[BaseCommand] | None:
+    """Return the ``migrate`` command that Django would use without this app, or None if that is Django's own."""
+    for app in apps.get_app_configs():
+        if app.name != TauraftConfig.name and "migrate" in find_commands(os.path.join(app.path, "management")):
+            other: type[BaseCommand] = import_module(f"{app.name}.management.commands.migrate").Command
+            if other is not Command:  # an app may export this command as its own
+                return other
+    return None
