@@ -25,7 +25,7 @@ from tauraft.fsm.declarations.hints import is_alias
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_COMMAND_BYTES, MAX_DURATION_S, MAX_NAME_BYTES, MAX_PARTS, MAX_VALUE_BYTES
 from tauraft.types import as_seconds
-from tauraft.util.shown_numbers import shown_number
+from tauraft.util.user_input import shown_number
 
 T = TypeVar("T")
 Check: TypeAlias = Callable[[Any, str], Any]

@@ -18,7 +18,7 @@ import msgpack
 
 from tauraft.errors import TooLarge
 from tauraft.limits import MAX_COMMAND_BYTES, MAX_DEPTH
-from tauraft.util.shown_numbers import MAX_SHOWN_BITS, shown_number
+from tauraft.util.user_input import MAX_SHOWN_BITS, shown_number
 
 _PLAIN: Final = frozenset((type(None), bool, float, str, bytes))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -30,6 +30,8 @@ _SECONDS: Final = {
     "w": 604800, "week": 604800, "weeks": 604800,
 }  # fmt: skip
 _BYTES: Final = {"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
+# Python refuses to format an int with too many digits. The lowest limit that a program can set is 640 digits.
+MAX_SHOWN_BITS: Final = 2_048
 _DURATION: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+) *([a-z]*) *")
 
 
@@ -181,3 +183,10 @@ def _is_docker_link(alias: str, environment: Mapping[str, str]) -> bool:
     """Return whether ``ALIAS_NAME`` has the form ``/container/alias``."""
     link = re.fullmatch("/[^/]+/([^/]+)", environment.get(f"{alias}_NAME", ""))
     return link is not None and link[1].upper().replace("-", "_") == alias
+
+
+def shown_number(number: float) -> str:
+    """Return ``number`` as text for an error message, or its size if it is too long to be shown."""
+    if isinstance(number, int) and number.bit_length() > MAX_SHOWN_BITS:
+        return f"a number of {number.bit_length():,} bits"
+    return f"{number}"
