@@ -36,8 +36,9 @@ def kv() -> None:
 @click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
 @pass_client
 def put(client: Client, key: str, value: str, ttl: float | None, if_revision: int | None, if_absent: bool) -> Output:
-    """Set KEY to VALUE."""
-    revision = client.kv.put(key, value, ttl=ttl, if_revision=if_revision, if_absent=if_absent)
+    """Set KEY to VALUE. If VALUE is -, read it from standard input."""
+    data = sys.stdin.buffer.read() if value == "-" else value
+    revision = client.kv.put(key, data, ttl=ttl, if_revision=if_revision, if_absent=if_absent)
     return {"key": key, "revision": revision}, f"{key} at revision {revision}"
 
 

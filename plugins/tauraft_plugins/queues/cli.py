@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
@@ -52,8 +53,8 @@ def queue() -> None:
 @click.option("--ttl", default=None, type=Seconds(), help="Seconds after which an unclaimed item expires.")
 @pass_client
 def put(client: Client, /, name: str, body: str, **options: Any) -> Output:
-    """Put BODY into the queue NAME."""
-    done = client.queue(name).put(body, **options)
+    """Put BODY into the queue NAME. If BODY is -, read it from standard input."""
+    done = client.queue(name).put(sys.stdin.buffer.read() if body == "-" else body, **options)
     return asdict(done), f"{done.id} {'is already in the queue' if done.duplicate else f'at revision {done.revision}'}"
 
 
