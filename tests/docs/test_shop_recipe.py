@@ -18,7 +18,7 @@ import pytest
 
 import tauraft
 from tests.docs.members import DEADLINE_S, Members
-from tests.docs.recipes import recipe_text
+from tests.docs.recipes import load_recipe, recipe_text
 from tests.examples.programs import running
 from tests.polling import wait_until
 
@@ -104,3 +104,17 @@ def test_a_failed_node_fails_the_liveness_route(tmp_path: Path) -> None:
         assert shop.ask("/livez") == ALIVE
         shutil.rmtree((tmp_path / "data").rename(tmp_path / "deleted"))
         wait_until(lambda: shop.ask("/livez") == STOPPED, "the route fails")
+
+
+def test_the_shop_answers_an_invalid_argument_with_400(monkeypatch: pytest.MonkeyPatch) -> None:
+    from fastapi.testclient import TestClient
+
+    monkeypatch.setenv("TAURAFT_STORAGE", "memory")
+    shop = load_recipe("integrations/starlette.md", "async def poll_supplier")
+
+    @shop.app.get("/products")
+    async def product(name: str) -> None:
+        await shop.cluster.kv.get(name)
+
+    with TestClient(shop.app) as client:
+        assert [client.get("/products", params={"name": "x" * size}).status_code for size in (1, 600)] == [200, 400]
