@@ -90,7 +90,7 @@ class Notifications:
         option = FsmOptions(type(fsm)).awaits_sessions
         assert option is not None
         self._runner.revision += 1
-        self._guarded(fsm.fsm_name, None, 0, partial(getattr(fsm, option[1]), sessions, self._runner.context))
+        self._guarded(fsm.fsm_name, None, 0, partial(getattr(fsm, option[-1]), sessions, self._runner.context))
 
     def tell_level(self, before: int) -> None:
         """Call the methods that bundled plugins have declared for the levels above ``before``, up to the current one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import (
     AwaitFailure,
     Begin,
@@ -57,3 +58,13 @@ class Listener:
             done(self.session.run(Reported(failure.id)))
             rows.append(failure.row)
         return rows
+
+
+def delay_timers(monkeypatch, seconds):
+    """Make each job's timer fire ``seconds[job]`` late, as it does behind many other timers."""
+    set_timer = Cron._set_timer
+
+    def set_late_timer(fsm, job, due_us, context):
+        set_timer(fsm, job, due_us + int(seconds[job] * 1e6), context)
+
+    monkeypatch.setattr(Cron, "_set_timer", set_late_timer)

@@ -192,6 +192,7 @@ def _options(job: str, random: Random) -> dict[str, Any]:
         "backoff": random.choice((0.5, 3)),
         "grace": random.choice((None, 2)),
     }
+    options["jitter"] = 2.5 if options["timeout"] is None else 0
     return options | ({"delivery": "at_most_once"} if job.startswith("once/") else {"retries": random.randrange(3)})
 
 

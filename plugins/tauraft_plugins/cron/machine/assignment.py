@@ -15,7 +15,8 @@ from itertools import chain
 from typing import Any
 
 from tauraft.fsm import Context, Ticket
-from tauraft_plugins.cron.machine.outcomes import Outcomes
+from tauraft_plugins.cron.machine.graces import MAX_STALE
+from tauraft_plugins.cron.machine.overlaps import Overlaps
 from tauraft_plugins.cron.machine.shared_names import among, first_parts_of, keys_of, shared_names
 from tauraft_plugins.cron.machine.tables import (
     END,
@@ -32,9 +33,12 @@ from tauraft_plugins.cron.machine.tables import (
 from tauraft_primitives.cron.messages import Assigned
 
 
-class Assignment(Outcomes):
-    def _dispatch(self, job: str, context: Context) -> None:
-        """Assign the job's pending ticks to idle processes that may run them."""
+class Assignment(Overlaps):
+    def _dispatch(self, job: str, context: Context, most_stale: int = 1) -> int:
+        """Assign the job's pending ticks to idle processes that may run them.
+
+        Up to ``most_stale`` ticks are skipped instead if their grace is over. Return what is left of that number.
+        """
         row = self._row(job)
         while row is not None:
             first = self._next_tick(job, row)
@@ -42,19 +46,27 @@ class Assignment(Outcomes):
                 break
             order, at = first
             if row.policy.run_on == "all":
-                if not self._broadcast(job, order, at, context):
+                # ``Begin`` does not check the parts of such a tick, so ``most_stale`` cannot apply.
+                if self._is_stale((job, at), row, context):
+                    self._skip_waiting((job, at), "misfire", context)
+                elif not self._broadcast(job, order, at, context):
                     self.stuck[job] = None
-                    return
+                    return most_stale
                 continue
             # All replicas must choose the same process. For ``run_on="leader"`` they therefore use the leader that
             # created this log entry, and not the current leader (SAFETY 22).
             session = self._select_runner(job, row, context.proposer)
             if session is None:
                 self._block(job, row, order)
-                return
+                return most_stale
             self._leave_backlog(job)
-            self._assign(session, job, at, 0, False, context)
+            if most_stale and self._is_stale((job, at), row, context):
+                most_stale -= 1
+                self._skip_waiting((job, at), "misfire", context)
+            else:
+                self._assign(session, job, at, 0, False, context)
         self._unblock(job)
+        return most_stale
 
     def _next_tick(self, job: str, row: JobRow) -> tuple[int, datetime] | None:
         """Return the order and the time of the job's oldest pending tick, unless it waits for an earlier one to end."""
@@ -91,8 +103,9 @@ class Assignment(Outcomes):
 
     def _dispatch_queue(self, queue: tuple[str, str], context: Context) -> None:
         """Assign the oldest ticks of a (function, run_on) pair, until one of them finds no process."""
+        most_stale = MAX_STALE
         while first := next(self.backlog.under(*queue), None):
-            self._dispatch(first[1], context)
+            most_stale = self._dispatch(first[1], context, most_stale)
             if first[0] in self.backlog:
                 return
 
@@ -128,8 +141,9 @@ class Assignment(Outcomes):
         queues = self._queues(jobs)
         if self.stuck:
             first, stuck, own = jobs[context.revision % len(jobs)], keys_of(self.stuck), among(sorted(jobs))
+            most_stale = MAX_STALE
             for job in chain(shared_names(stuck, own, first), shared_names(stuck, own, "", first)):
-                self._dispatch(job, context)
+                most_stale = self._dispatch(job, context, most_stale)
                 if session not in self.waiting:
                     break
         if len(queues) > 1:

@@ -8,7 +8,16 @@ from typing import Final
 
 from tauraft.fsm import Context, Ticket
 from tauraft.types import Owner
-from tauraft_plugins.cron.machine.tables import END, KNOWS_WHO_DECLARED, JobRow, Run, Runner, Tables, function_of
+from tauraft_plugins.cron.machine.tables import (
+    CHECKS_GRACE,
+    END,
+    KNOWS_WHO_DECLARED,
+    JobRow,
+    Run,
+    Runner,
+    Tables,
+    function_of,
+)
 from tauraft_plugins.cron.places import place_of
 from tauraft_primitives.cron.messages import MAX_RUNS_OF_FUNCTION, Assigned, Limits
 
@@ -130,16 +139,23 @@ class Crews(Tables):
             and self.load.count((session, function, 0), (session, function, END)) >= MAX_RUNS_OF_FUNCTION
         )
 
-    def _set_limits(self, session: int, functions: Iterable[str], limits: Iterable[Limits] = ()) -> None:
+    def _set_limits(self, session: int, functions: Iterable[str], limits: Iterable[Limits], context: Context) -> None:
         """Replace the limits that a process has declared for ``functions``."""
+        lifted = []
         for function in functions if self.limits else ():
             old = self.limits.pop((session, function), None)
             if old is not None and old.concurrency is not None:
                 del self.concurrency[function, old.concurrency, session]
+                lifted.append(function)
         for new in limits:
             self.limits[session, new.function] = new
             if new.concurrency is not None:
+                if context.level >= CHECKS_GRACE and self._limit_of(new.function) is None:
+                    self.limited_since.setdefault(new.function, context.wall_ns // 1_000)
                 self.concurrency[new.function, new.concurrency, session] = None
+        for function in lifted:
+            if self._limit_of(function) is None:
+                self.limited_since.pop(function, None)
 
     def _limit_of(self, function: str) -> int | None:
         """Return the lowest ``concurrency`` with which a process has registered ``function``."""

@@ -8,17 +8,15 @@ from typing import Any, Final, Literal
 
 from tauraft.fsm import Context
 from tauraft_plugins.cron.machine.assignment import Assignment
-from tauraft_plugins.cron.machine.due import grace_us, jitter_us
+from tauraft_plugins.cron.machine.due import grace_us
 from tauraft_plugins.cron.machine.outcomes import CANCELLED, how_it_failed
 from tauraft_plugins.cron.machine.tables import (
     MAX_LOSSES,
     STOPS_RETRIES,
     TRACKS_OUTCOMES,
-    JobRow,
     Key,
     Owed,
     Run,
-    function_of,
     has_rows,
     nanoseconds,
     wall_of,
@@ -27,7 +25,6 @@ from tauraft_primitives.cron.messages import Again, GraceEnds, Tick, micros
 
 LONGEST_BACKOFF_S: Final = 3_600.0
 RECHECK_GRACE_S: Final = 60.0  # how often a late tick that waits for its turn checks that it still has a process
-_ADDS_JITTER_TO_GRACE: Final = 4  # from this cluster level on, a run is late only after its jitter has passed
 _REPEATED: Final = "the runner was lost, so the run is repeated"
 
 
@@ -123,18 +120,11 @@ class Endings(Assignment):
         if run.function:
             self._dispatch_blocked((run.function,), context)
 
-    def _late_us(self, key: Key, row: JobRow, tick: Tick, context: Context) -> int:
-        """Return how long ago a tick should have started."""
-        job, at_us = key[0], micros(key[1])
-        if context.level >= _ADDS_JITTER_TO_GRACE and row.policy.jitter and tick.reason != "triggered":
-            at_us += jitter_us(job, self._with_zone(row), self.stands[job], at_us)
-        return context.wall_ns // 1_000 - at_us
-
     def _skip_misfire(self, key: Key, order: int, context: Context) -> None:
         """Skip a pending tick whose grace period is over, unless it waits for its turn under its function's limit."""
         job, at = key
         row, _ = self._require_job(job)
-        if self._limit_of(function_of(job, row)) is not None and self._has_eligible_runner(job, row):
+        if self._waits_for_turn(job, row, order):
             again_ns = context.now_ns + nanoseconds(RECHECK_GRACE_S)
             context.schedule(f"grace/{order}", again_ns, GraceEnds(job, micros(at), order))
         else:
@@ -230,7 +220,7 @@ class Endings(Assignment):
             for session in owing:
                 self.owed.pop((session, order), None)
         self.silences.pop(order, None)
-        context.cancel(f"grace/{order}")
+        self._end_grace(order, context)
         context.cancel(f"again/{order}/0")
         tick = replace(before, finished=wall_of(context), open_runs=0, **changes)
         if tick.state == "OK" and tick.reason == CANCELLED:
@@ -248,6 +238,7 @@ class Endings(Assignment):
         for key, ticket in list(self.stops.under(token)):
             del self.stops[key]
             context.answer(ticket, None)
+        self._end_doubts(run.job, run.session, token, context)
         if self._limit_of(run.function) is not None:
             self._dispatch_oldest(run.function, context)
         return run

@@ -120,7 +120,7 @@ class Notices(Crews):
             if (ticket := self.failure_listeners.get(session)) is not None:
                 self.doubted_listeners[session, ticket.revision] = None
 
-    def _hear_from(self, sessions: Sequence[int], context: Context) -> None:
+    def _trust_listeners(self, sessions: Sequence[int], context: Context) -> None:
         for session in sessions:
             for key, _ in list(self.doubted_listeners.under(session)):
                 del self.doubted_listeners[key]

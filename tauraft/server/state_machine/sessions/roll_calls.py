@@ -1,6 +1,6 @@
 """Tells plugins when a session that they await has been heard from (SAFETY 108).
 
-A plugin lists the sessions that it awaits in one of its tables (``FsmOptions.awaits_sessions``), so this module has no
+A plugin lists the sessions that it awaits in some of its tables (``FsmOptions.awaits_sessions``), so this module has no
 replicated state of its own. ``server.service.keepalives`` asks the clients for their keepalives.
 """
 
@@ -35,11 +35,11 @@ class RollCalls:
         """Notify the plugins that await one of the sessions that a command has just renewed."""
         runner = self._runner
         for name in sorted(runner.fsms):
-            table = _table_of(runner.fsms[name])
+            tables = _awaited_by(runner.fsms[name])
             # A plugin that cannot run now hears of a later keepalive.
-            if table and name != runner.paused and runner.why_suspended(name) is None:
+            if any(tables) and name != runner.paused and runner.why_suspended(name) is None:
                 alive = sorted({*renewed, *self._callers_of(renewed)})
-                if heard := [session for session in alive if next(table.under(session), None) is not None]:
+                if heard := [session for session in alive if any(next(one.under(session), None) for one in tables)]:
                     self._notifications.tell_heard(runner.fsms[name], heard)
 
     def _callers_of(self, gateways: Iterable[int]) -> Iterator[int]:
@@ -58,7 +58,7 @@ class RollCalls:
         runner = self._runner
         if self._fsms is not runner.fsms or self._woken != runner.woken:
             self._fsms, self._woken = runner.fsms, runner.woken
-            self._tables = [table for table in map(_table_of, runner.fsms.values()) if table is not None]
+            self._tables = [table for fsm in runner.fsms.values() for table in _awaited_by(fsm)]
         return any(self._tables)
 
     def is_due(self) -> bool:
@@ -70,6 +70,6 @@ class RollCalls:
         return any(name in names and old is ABSENT for name, _, old, _ in changes)
 
 
-def _table_of(fsm: FSM) -> Table[Any, Any] | None:
+def _awaited_by(fsm: FSM) -> list[Table[Any, Any]]:
     option = FsmOptions(type(fsm)).awaits_sessions
-    return None if option is None else getattr(fsm, option[0])
+    return [] if option is None else [getattr(fsm, name) for name in option[:-1]]

@@ -359,6 +359,7 @@ def overlapping(overlap: str, level: int = levels.NEWEST) -> tuple[Harness, Runn
 
 def test_forbidden_overlap_skips_what_comes_due_meanwhile() -> None:
     replica, runner, running = overlapping("forbid")
+    replica.renew(runner.session)
     assert states(replica) == ["RUNNING", *["SKIPPED overlap"] * 3]
     runner.finish(running)
     assert not runner.has_one
@@ -425,9 +426,9 @@ def test_the_cost_of_assigning_a_tick_does_not_grow_with_the_waiting_jobs(monkey
     settled: list[str] = []
     settle = Cron._dispatch
 
-    def count(fsm: Cron, job: str, context: Any) -> None:
+    def count(fsm: Cron, job: str, *rest: Any) -> int:
         settled.append(job)
-        settle(fsm, job, context)
+        return settle(fsm, job, *rest)
 
     monkeypatch.setattr(Cron, "_dispatch", count)
     for _ in jobs:
@@ -493,9 +494,12 @@ def test_a_pending_retry_counts_as_running_for_overlap() -> None:
 # ---- misfires ----
 
 
-@pytest.mark.parametrize(("misfire", "expected"), [("latest", ["LOST misfire", "OK"]), ("all", ["OK", "OK"])])
-def test_a_retry_that_has_no_process_until_the_next_tick_counts_as_missed(misfire, expected) -> None:
-    replica = Harness(Cron)
+@pytest.mark.parametrize(
+    ("level", "misfire", "expected"),
+    [(7, "latest", ["LOST misfire", "OK"]), (7, "all", ["OK", "OK"]), (8, "latest", ["OK", "OK"])],
+)
+def test_a_retry_that_has_no_process_until_the_next_tick_is_kept_from_level_8_on(level, misfire, expected) -> None:
+    replica = Harness(Cron, level=level)
     declare(replica, retries=1, backoff=5, misfire=misfire)
     runner = Runner(replica, "job")
     replica.advance(10)

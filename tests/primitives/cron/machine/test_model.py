@@ -55,6 +55,8 @@ class ModelTick:
     given_by: Reply[Any] | None = None
     due: int | None = None  # when the backoff or the timeout ends, in microseconds
     reason: str | None = None
+    is_cut_off: bool = False  # whether it awaits the repeat of an attempt whose session was lost
+    doubts: list[ModelTick] = field(default_factory=list)  # the ticks that wait for a sign of life from its run
 
     @property
     def began(self) -> bool:
@@ -123,6 +125,45 @@ class CronAgainstModel(RuleBasedStateMachine):
         if state != "FIRED":
             self.end(tick, state, reason)
 
+    def admit_from_level_8(self, job: str, at: int, reason: str | None) -> None:
+        policy = self.jobs[job].policy
+        live, pending = self.of(job, "held", "resting"), self.of(job, "pending")
+        ahead = next(iter(live or (pending if policy.misfire != "all" else ())), None)
+        if ahead is None or policy.overlap != "forbid":
+            return self.admit(job, at, False, reason)
+        if ahead.is_cut_off or self.now - at > 60_000_000:
+            waiting = [tick for tick in pending if not tick.began and tick is not ahead]
+            if waiting and policy.misfire == "earliest":
+                return self.write(job, at, "SKIPPED", "misfire")
+            for tick in waiting if policy.misfire == "latest" else ():
+                self.end(tick, "SKIPPED", "misfire")
+            return self.write(job, at, reason=reason)
+        if ahead.where != "held" or reason == "triggered":
+            return self.write(job, at, "SKIPPED", "overlap")
+        self.write(job, at)
+        for tick in self.of(job, "held"):
+            tick.doubts.append(self.ticks[-1])
+        return None
+
+    def shows_life(self, tick: ModelTick) -> None:
+        for later in tick.doubts:
+            if later.where == "pending" and not later.began and self.jobs[later.job].policy.overlap == "forbid":
+                self.end(later, "SKIPPED", "overlap")
+        tick.doubts = []
+
+    def run_ends(self, tick: ModelTick) -> None:
+        job, waiting = self.jobs.get(tick.job), [one for one in self.of(tick.job, "pending") if not one.began]
+        if tick.doubts and job is not None:
+            for later in {"latest": waiting[:-1], "earliest": waiting[1:]}.get(job.policy.misfire, ()):
+                self.end(later, "SKIPPED", "misfire")
+        tick.doubts = []
+
+    def fire(self, job: str, at: int, makes_up: bool, reason: str | None = None) -> None:
+        if self.level >= 8 and not makes_up:
+            self.admit_from_level_8(job, at, reason)
+        else:
+            self.admit(job, at, makes_up, reason)
+
     def admit(self, job: str, at: int, makes_up: bool, reason: str | None = None) -> None:
         policy = self.jobs[job].policy
         busy: Any = self.of(job, "held", "resting")
@@ -160,7 +201,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         chosen = {"latest": due[-1:], "earliest": due[:1]}.get(misfire, due)
         for at in due:
             if at in chosen:
-                self.admit(job, at, misfire == "all" and len(chosen) > 1)
+                self.fire(job, at, misfire == "all" and len(chosen) > 1)
             else:
                 self.write(job, at, "SKIPPED", "misfire")
 
@@ -195,11 +236,13 @@ class CronAgainstModel(RuleBasedStateMachine):
             self.end(tick, "LOST" if tick.began else "SKIPPED", "deleted")
 
     def not_begun(self, tick: ModelTick) -> None:
+        self.run_ends(tick)
         tick.attempts -= 1
         self.back(tick)
 
     def failed(self, tick: ModelTick) -> None:
         job = self.jobs.get(tick.job)
+        self.run_ends(tick)
         tick.failures += 1
         tick.token = 0
         if job is not None and tick.failures <= job.policy.retries:
@@ -211,7 +254,9 @@ class CronAgainstModel(RuleBasedStateMachine):
 
     def lost(self, tick: ModelTick) -> None:
         job = self.jobs.get(tick.job)
+        self.run_ends(tick)
         tick.losses += 1
+        tick.is_cut_off = True
         if job is None or job.policy.delivery == "at_most_once":
             self.end(tick, "LOST", "the runner was lost")
         else:
@@ -285,11 +330,13 @@ class CronAgainstModel(RuleBasedStateMachine):
                 _ = reply.value
             return
         assert reply.value is None
+        if how in ("ok", "error"):
+            self.shows_life(tick)
         if how == "start":
             timeout = self.jobs[tick.job].policy.timeout if tick.job in self.jobs else None
             if tick.state != "RUNNING" and timeout is not None:
                 tick.due = self.replica.now_ns // 1_000 + int(timeout * 1_000_000)
-            tick.state = "RUNNING"
+            tick.state, tick.is_cut_off = "RUNNING", False
         elif how == "ok":
             self.end(tick, "OK", tick.reason)
         elif how == "error":
@@ -307,6 +354,15 @@ class CronAgainstModel(RuleBasedStateMachine):
         for tick in sorted(held, key=lambda tick: tick.token):
             self.lost(tick) if tick.state == "RUNNING" else self.not_begun(tick)
             self.settle()
+
+    @precondition(lambda self: any(tick.doubts for tick in self.ticks))
+    @rule(place=st.integers(0, 2))
+    def session_is_renewed(self, place: int) -> None:
+        session = self.runners[place].session
+        self.replica.renew(session)
+        for tick in self.ticks:
+            if tick.where == "held" and tick.session is session:
+                self.shows_life(tick)
 
     @rule(place=st.integers(0, 2))
     def runner_gives_up(self, place: int) -> None:
@@ -380,7 +436,7 @@ class CronAgainstModel(RuleBasedStateMachine):
             at += 1
         row = self.operator.run(Trigger(job)).value
         assert row.scheduled_at == moment(at)
-        self.admit(job, at, False, "triggered")
+        self.fire(job, at, False, "triggered")
         self.settle()
 
     @precondition(lambda self: self.jobs)

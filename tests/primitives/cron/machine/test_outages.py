@@ -133,6 +133,6 @@ def test_a_missed_tick_waits_for_a_run_that_died_in_the_outage(misfire: str, del
     assert states(cut_off_run(3_600, misfire=misfire, delivery=delivery)) == [first, "OK"]
 
 
-@pytest.mark.parametrize(("late_s", "level"), [(firing.OUTAGE_US / 1e6 - 1, levels.NEWEST), (3_600, CROSSES_GAPS - 1)])
-def test_an_overlap_is_still_skipped_without_an_outage(late_s: float, level: int) -> None:
+@pytest.mark.parametrize(("late_s", "level"), [(firing.OUTAGE_US / 1e6 - 1, CROSSES_GAPS), (3_600, CROSSES_GAPS - 1)])
+def test_older_levels_skip_a_tick_for_a_dead_run(late_s: float, level: int) -> None:
     assert sorted(states(cut_off_run(late_s, level))) == ["OK", "SKIPPED overlap"]

@@ -45,6 +45,7 @@ def kill(replica, runner, assigned):
 
 def wait(replica, runner, assigned):
     replica.advance(10)
+    replica.renew(runner.session)
 
 
 @pytest.mark.parametrize("function", ["", "job"], ids=["own function", "named function"])

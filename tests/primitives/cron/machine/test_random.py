@@ -35,7 +35,7 @@ pytestmark = pytest.mark.untimed
 FUNCTIONS: Final = ("a", "b", "c")
 JOBS: Final = (*FUNCTIONS, "x", "y")
 SCHEDULES: Final = tuple(read_spec(f"@every {seconds}s") for seconds in (2, 5, 3_600))
-OUTLIVE_JOBS: Final = {"ticks", "ended", "ledger", "outputs", "watched", "notices", "unreported"}
+OUTLIVE_JOBS: Final = {"ticks", "ended", "ledger", "outputs", "watched", "notices", "unreported", "burst"}
 WAITS: Final = (m.Serve, m.Take, m.AwaitStop, m.AwaitCancel, m.AwaitFailure)
 
 
@@ -239,6 +239,8 @@ class RandomUse:
     def pass_time(self) -> None:
         seconds = self.random.uniform(0, 3)
         self.replica.advance(seconds, wall_seconds=seconds + self.random.choice((0,) * 9 + (11,)))
+        if self.replica.machine.level >= 8:
+            self.replica.renew(*self.random.sample(self.processes, 1))
 
     def disturb(self) -> None:
         level = self.replica.machine.level
@@ -264,8 +266,9 @@ class RandomUse:
 
 def play(seed: int, steps: int = 250) -> Counter[str]:
     """Play one sequence, and return how often each command was accepted."""
-    replica = CheckedReplica(Cron, level=(6, 4, 5, 3, 6, 1)[seed % 6])
-    replica.log, use = CronLog(replica.machine), RandomUse(seed, replica, 6)
+    level, newest_level = (8, 8) if seed % 4 == 3 else ((6, 4, 5, 3, 6, 1)[seed % 6], 8 if seed % 4 == 2 else 6)
+    replica = CheckedReplica(Cron, level=level)
+    replica.log, use = CronLog(replica.machine), RandomUse(seed, replica, newest_level)
     with small_limits():
         for step in range(steps):
             try:

@@ -8,6 +8,8 @@
 - A paused or deleted job gets no further attempt, except the first one of a triggered tick.
 - A job that was pruned while it was paused comes back paused.
 - A one-off job that has no row in the history yet is still due, or is paused.
+- A tick whose time has come survives an edit, a begun tick is never missed, and none is skipped for a run that may be dead.
+- No tick begins after its grace, unless its function has a limit.
 - A bad outcome of a watched function becomes a notice, which is kept until a callback has had it.
 
 ``cron_tables.py`` checks the state after each entry. The chaos test and cron's model test both use these checks.
@@ -15,8 +17,9 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import cycle
+from math import inf
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -30,6 +33,7 @@ from tests.simulator.chaos.checkers.cron_tables import FINAL, check_tables, limi
 PREFIX: Final = f"{CRON}/"
 LEVEL: Final = 4  # the rules about pausing and notices hold from this cluster level on
 LATE_LEVEL: Final = 5  # from this level on, there are late results and limits
+KEEPING_LEVEL: Final = 8  # from this level on, SAFETY 121 and 122 hold
 Key = tuple[str, datetime]
 Changes = dict[str, dict[Any, tuple[Any, Any]]]  # by table and key: the old and the new row, where None is no row
 
@@ -48,6 +52,7 @@ class CronLog:
         self._rows = {name: {} if table is None else dict(table.items()) for name, table in tables.items()}
         self._cron = SimpleNamespace(**self._rows)
         self._level = machine.level
+        self._wall_us = 0  # the wall time of the previous entry
         self._last_old_order = 0  # ticks up to this one were fired below ``LEVEL``
         self._last_begun: dict[int, int] = {}  # the token of each tick's last attempt that began, by order
         self._uncounted = self._cron.runs.keys() - {token for _, token in self._cron.running}  # assigned below level 5
@@ -59,6 +64,10 @@ class CronLog:
         frames = [(frame, changes) for frame in machine._runner.changes if (changes := self._changes_in(frame))]
         for frame, changes in frames:
             self._after_command(changes, frame.session)
+            if self._level >= KEEPING_LEVEL:
+                self._check_due_ticks(changes, min(self._wall_us, machine.wall_ns // 1_000))
+                self._check_late_ticks(changes, frame.session)
+        self._wall_us = machine.wall_ns // 1_000
         if self._level < LEVEL:
             self._last_old_order = machine.revision
         self._level = machine.level
@@ -136,6 +145,40 @@ class CronLog:
                 del self._single_runs[job]
             else:
                 require(stand and (stand.is_paused or stand.next_us is not None), "a single run vanished", job, at)
+
+    def _check_due_ticks(self, changes: Changes, wall_us: int) -> None:
+        """Check that each tick that was due by ``wall_us`` is still ahead of its job, or has got a row."""
+        rows = changes.get("jobs", {}) | changes.get("schedules", {})
+        for job, (old, new) in changes.get("stands", {}).items():
+            if old is None or new is None or new.mark_us < old.mark_us:
+                continue
+            earlier = [changes.get(table, {}).get(job, (None,))[0] for table in ("jobs", "schedules")]
+            is_once = job in rows and any(row is not None and row.schedule.at_us is not None for row in earlier)
+            is_once = is_once or self._row(job).schedule.at_us is not None  # ``_check_single_runs`` follows those
+            kept = {new.next_us, new.delayed and new.delayed[0]}
+            for at_us in {None if is_once else old.next_us, old.delayed and old.delayed[0]} - kept - {None}:
+                key = job, moment(at_us)
+                has_row = key in self._cron.ticks or key in changes.get("ticks", ())
+                require(at_us > wall_us or has_row, "a due tick vanished", key, old, new)
+
+    def _check_late_ticks(self, changes: Changes, session: int | None) -> None:
+        for (job, at), (old, new) in changes.get("ticks", {}).items():
+            if new is None or (row := self._row(job)) is None:
+                continue
+            policy = row.policy
+            require((new.state, new.reason) != ("LOST", "misfire"), "a tick that had begun was missed", job, at)
+            if old is None and new.reason == "overlap" and policy.overlap == "forbid" and session is None:
+                runs = [run for token, run in self._cron.runs.items() if token not in changes.get("runs", ())]
+                live = {order for name, order in self._cron.live if name == job}
+                is_behind_runs = live and live <= {run.order for run in runs}
+                require(not is_behind_runs, "a tick was skipped for a run that may be dead", job, at)
+            is_first = new.state == "RUNNING" and (old is None or old.state != "RUNNING") and new.attempts == 1
+            if is_first and policy.grace is not None and limit_of(self._cron, row.plan.function or job) == inf:
+                runs = [run for run in self._cron.runs.values() if run.order == new.order]
+                grace = self._cron.graces.get(new.order)
+                since = at + timedelta(seconds=policy.jitter) if grace is None else moment(grace.since_us)
+                is_late = (new.started - since).total_seconds() > policy.grace + 5
+                require(not is_late or runs[0].is_for_all, "a tick began after its grace", job, at, new)
 
     def _check_tick(self, key: Key, old: Tick | None, new: Tick) -> None:
         if old is None:

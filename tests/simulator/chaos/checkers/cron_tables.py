@@ -29,7 +29,7 @@ def require(holds: object, rule: str, *details: object) -> None:
 def check_tables(machine: Machine, cron: Any) -> None:
     """Check ``cron``, which has each table of ``machine``'s cron plugin as an attribute that is a dict."""
     timers = {key for fsm, key in machine.system.timer_places if fsm == CRON}
-    _check_jobs(cron, timers)
+    _check_jobs(cron, timers, machine.level)
     _check_ticks(cron, timers)
     _check_runners(cron)
     _check_notices(cron)
@@ -55,7 +55,7 @@ def _timers(timers: set[str], kind: str) -> list[str]:
     return [key.partition("/")[2] for key in timers if key.startswith(f"{kind}/")]
 
 
-def _check_jobs(cron: Any, timers: set[str]) -> None:
+def _check_jobs(cron: Any, timers: set[str], level: int) -> None:
     rows = cron.jobs | cron.schedules
     _same("stands", cron.stands, rows)
     _same("jobs", cron.jobs, (job for job, row in rows.items() if not row.plan.function))
@@ -63,8 +63,9 @@ def _check_jobs(cron: Any, timers: set[str]) -> None:
     counts = Counter(row.plan.function for row in cron.schedules.values())
     _same("functions", ((name, row.schedules) for name, row in cron.functions.items()), counts.items())
     paused_once = {job for job, row in rows.items() if row.schedule.at_us is not None and cron.stands[job].is_paused}
-    armed = (job for job, one in cron.stands.items() if one.next_us is not None)
-    _same("due timers", set(_timers(timers, "due")) - paused_once, armed)
+    armed = {job for job, one in cron.stands.items() if one.next_us is not None or one.delayed is not None}
+    expiring = {job for job, row in cron.schedules.items() if row.schedule.at_us is not None and level >= 8} - armed
+    _same("due timers", set(_timers(timers, "due")) - paused_once - expiring, armed)
     _within("retiring", cron.retiring, rows)
     _within("health", cron.health, rows)
     failing = ((rows[job].plan.function, one.failures, job) for job, one in cron.health.items() if one.problem)
@@ -98,6 +99,8 @@ def _check_ticks(cron: Any, timers: set[str]) -> None:
     _within("stops", (token for token, _ in cron.stops), cron.runs)
     _within("timeouts", map(int, _timers(timers, "run")), cron.runs)
     _within("grace timers", map(int, _timers(timers, "grace")), (order for _, order in unfinished))
+    _within("graces", cron.graces, (order for _, order in unfinished))
+    _within("doubted_runs", (key[:2] for key in cron.doubted_runs), cron.by_session)
     retries = [tuple(map(int, key.split("/"))) for key in _timers(timers, "again")]
     parts = Counter(order for order, _ in cron.runs_of) + Counter(order for _, order in cron.owed)
     parts += Counter(order for order, session in retries if session)
@@ -123,6 +126,7 @@ def _check_runners(cron: Any) -> None:
     _within("limits", cron.limits, declared)
     limits = ((one.function, one.concurrency, session) for (session, _), one in cron.limits.items() if one.concurrency)
     _same("concurrency", cron.concurrency, limits)
+    _within("limited_since", cron.limited_since, (function for function, _, _ in cron.concurrency))
     _within("waiting", cron.waiting, cron.runners)
     _within("owed", (session for session, _ in cron.owed), cron.runners.keys() - cron.waiting.keys())
 
