@@ -30,7 +30,6 @@ from tauraft.handle import (
     AsyncHere,
     AsyncHolder,
     AsyncLossGuard,
-    AsyncSignal,
     AsyncTasks,
     Recall,
     Tenure,
@@ -38,6 +37,7 @@ from tauraft.handle import (
 )
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome, is_from_sigterm
 from tauraft_primitives.cron.failure_log import FailureLog
+from tauraft_primitives.cron.loss_signal import AsyncLossSignal
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitStop, Begun
 from tauraft_primitives.cron.tracebacks import traceback_of
 
@@ -52,7 +52,8 @@ class AsyncTick:
     Pass the fencing ``token`` to any external system that the function writes to. ``scheduled_at`` is when the run was
     due. It is in UTC even if the job has a ``timezone``, so call its ``astimezone`` to get the local date.
     ``attempt`` starts at 1, and ``args`` is a dict with the arguments of the job's schedule. ``lost`` is set when
-    the run should stop because it timed out, was cancelled or replaced, or the session was lost.
+    the run should stop because it timed out, was cancelled or replaced, or the session was lost. In a plain function,
+    ``lost.wait(seconds)`` blocks.
 
     If the process uses Django, the thread's database connections are closed after each run of a synchronous function.
     """
@@ -63,8 +64,7 @@ class AsyncTick:
         self.token = assigned.token
         self.attempt = assigned.attempt
         self.args: dict[str, Any] = json.loads(args) if args else {}
-        self._loss = _LossSignal(tenure.state)
-        self.lost: AsyncSignal = self._loss
+        self._loss = self.lost = AsyncLossSignal(tenure.state)
         self._tenure = tenure
 
     def check(self) -> None:
@@ -82,21 +82,6 @@ class AsyncTick:
             f"another run may have started. Cause: {self._tenure.why_lost}",
             token=self.token,
         )
-
-
-class _LossSignal(AsyncSignal):
-    """A ``tick.lost`` that records whether any thread has seen it set, or has a callback that would see it."""
-
-    was_seen = False
-
-    def _seen(self, is_set: bool) -> bool:
-        if is_set:
-            self.was_seen = True
-        return is_set
-
-    def add_callback(self, call: Callable[[], object]) -> None:
-        self.was_seen = True
-        super().add_callback(call)
 
 
 class _RunRecord(Protocol):
