@@ -178,46 +178,66 @@ def test_the_flask_program_reloads_its_job(server: Server, arguments: str) -> No
     for _ in range(10):  # the job runs every 2 s, and the old one would overwrite the report
         time.sleep(0.5)
         assert server.get() == "edited"
-    assert WARNING not in server.read("log")
 
 
-@pytest.mark.parametrize("arguments", [GUNICORN, "-m flask --app reports run --port PORT"], ids=["gunicorn", "flask"])
+@pytest.mark.parametrize("arguments", [GUNICORN, f"{GUNICORN} --preload", "-m flask --app reports run --port PORT"])
 def test_the_flask_program_runs_without_a_reloader(server: Server, arguments: str) -> None:
     server.start(flask_program(), arguments)
     server.wait_for_page("all is well")
     assert "cron jobs" not in server.read("log")
 
 
-def test_the_flask_program_does_not_start_its_cluster_in_debug_mode_without_a_reloader(server: Server) -> None:
+def test_the_flask_program_runs_in_debug_mode_without_a_reloader(server: Server) -> None:
     server.start(flask_program(), GUNICORN, FLASK_DEBUG="1")
-    server.wait_for_page("Internal Server Error")
-    assert "Shutdown: this object is not started" in server.read("log")
+    server.wait_for_page("all is well")
+
+
+def hypercorn_launcher(options: str = "") -> str:
+    return (
+        ASGI + "from hypercorn import config, run\nif __name__ == '__main__':\n    run.run(config.Config.from_mapping("
+        f"application_path='reports:app', bind='127.0.0.1:PORT', {options}))"
+    )
 
 
 @pytest.mark.parametrize(
-    ("application", "arguments", "warnings"),
+    ("application", "arguments"),
     [
-        pytest.param(WSGI, "-m flask --app reports run --debug --port PORT", 1, id="flask run --debug"),
-        pytest.param(WSGI + "app.run(port=PORT, debug=True)", "reports.py", 1, id="app.run"),
-        pytest.param(WSGI + "app.run(port=PORT)", "reports.py", 0, id="app.run without debug"),
+        pytest.param(WSGI, "-m flask --app reports run --debug --port PORT", id="flask run --debug"),
+        pytest.param(WSGI + "app.run(port=PORT, debug=True)", "reports.py", id="app.run"),
         pytest.param(
             ASGI + "import uvicorn\nif __name__ == '__main__': uvicorn.run('reports:app', port=PORT, reload=True)",
-            "reports.py", 1, id="uvicorn.run",
+            "reports.py", id="uvicorn.run",
         ),
-        pytest.param(ASGI, "-m uvicorn --reload --port PORT reports:app", 0, id="uvicorn, whose parent imports nothing"),
-        pytest.param(ASGI, "-m hypercorn --reload --bind 127.0.0.1:PORT reports:app", 1, id="hypercorn --reload"),
-        pytest.param(
-            ASGI + "from hypercorn import config, run\nif __name__ == '__main__':\n"
-            "    run.run(config.Config.from_mapping(application_path='reports:app', bind='127.0.0.1:PORT'))",
-            "reports.py", 0, id="hypercorn's launcher",
-        ),
+        pytest.param(ASGI, "-m hypercorn --reload --bind 127.0.0.1:PORT reports:app", id="hypercorn --reload"),
+        pytest.param(hypercorn_launcher("use_reloader=True"), "reports.py", id="hypercorn's use_reloader"),
     ],
 )  # fmt: skip
-def test_only_a_reloader_that_runs_jobs_warns(server: Server, application: str, arguments: str, warnings: int) -> None:
+def test_only_the_edited_job_runs_after_a_reload(server: Server, application: str, arguments: str) -> None:
     server.start(JOB + application, arguments)
     server.wait_for_page("up")
-    server.next_runs(3)
-    assert server.read("log").count(WARNING) == warnings
+    assert server.next_runs(2) == {"old"}
+    assert WARNING not in server.read("log")
+    server.edit('"old"', '"new"')
+    wait_until(lambda: "new" in server.read("ran"), "the edited job has run", timeout_s=TIMEOUT_S)
+    assert server.next_runs(3) == {"new"}
+    assert server.read("log").count(WARNING) == 1
+
+
+def test_the_parent_of_flasks_reloader_notices_the_edit_of_an_extra_file(server: Server) -> None:
+    (server.folder / "settings").touch()
+    server.start(JOB + WSGI, "-m flask --app reports run --debug --extra-files settings --port PORT")
+    server.wait_for_page("up")
+    (server.folder / "settings").touch()
+    wait_until(lambda: WARNING in server.read("log"), "the parent has given up its jobs", timeout_s=TIMEOUT_S)
+
+
+@pytest.mark.parametrize("application", [WSGI + "app.run(port=PORT)", hypercorn_launcher()], ids=["flask", "hypercorn"])
+def test_a_launcher_without_a_reloader_keeps_its_jobs_after_an_edit(server: Server, application: str) -> None:
+    server.start(JOB + application, "reports.py")
+    server.wait_for_page("up")
+    server.edit('"old"', '"new"')
+    assert server.next_runs(3) == {"old"}
+    assert WARNING not in server.read("log")
 
 
 @pytest.mark.parametrize("has_handler", [True, False])
@@ -235,7 +255,7 @@ def test_hypercorn_lets_a_run_finish_only_with_the_signal_handler_of_the_page(
     assert (server.folder / "ended").exists() == has_handler
 
 
-def test_a_streamlit_page_can_run_again_and_warns_if_its_job_is_edited(server: Server) -> None:
+def test_a_streamlit_page_can_run_again_and_then_runs_its_edited_job(server: Server) -> None:
     arguments = (
         "-m streamlit run reports.py --server.address 127.0.0.1 --server.port PORT --server.headless true "
         "--browser.gatherUsageStats false --global.developmentMode false "
@@ -257,7 +277,7 @@ def test_a_streamlit_page_can_run_again_and_warns_if_its_job_is_edited(server: S
 
         assert [click() for _ in range(3)] == ["visit 1", "visit 2", "visit 3"]
         assert server.next_runs(2) == {"old"}
-        assert "defined again" not in server.read("log")
         server.edit('"old"', '"new"')
         assert click("after an edit") == "visit 4"
-        assert "job 'report' was defined again" in server.read("log")
+        server.next_runs(1)  # an old run may have been in progress
+        assert server.next_runs(2) == {"new"}

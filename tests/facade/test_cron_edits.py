@@ -1,13 +1,15 @@
-"""Tests the warnings about a job whose function or declaration has changed, and that correct programs get none."""
+"""Tests which code runs after a job's function or declaration has changed, and the warnings about such changes."""
 
 from __future__ import annotations
 
 import importlib
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -21,6 +23,7 @@ from tauraft_primitives.cron.changed_jobs import describe_change
 from tauraft_primitives.cron.messages import Declare, JobInfo, Plan, micros
 from tauraft_primitives.cron.redefinitions import Definition, OpenJobs
 from tauraft_primitives.cron.specs import read_spec
+from tests.facade.inspection import states
 from tests.polling import wait_until
 
 CELL = "@cluster.cron('@yearly', name='report')\ndef report(tick):\n    return 'old'"
@@ -97,19 +100,20 @@ def test_an_earlier_job_that_cannot_run_gets_no_warning(
 
 
 @pytest.mark.parametrize(
-    ("namespace", "place", "warnings"),
-    [("/raft/a", ("node", False), 1), ("/raft/b", ("node", False), 0), ("/raft/a", ("other", False), 0)],
+    ("namespace", "place", "hands_over"),
+    [("/raft/a", ("node", False), True), ("/raft/b", ("node", False), False), ("/raft/a", ("other", False), False)],
 )
-def test_on_one_node_and_namespace_even_an_unchanged_function_gets_a_warning(
-    caplog: pytest.LogCaptureFixture, namespace: str, place: tuple[str, bool], warnings: int
+def test_on_one_node_and_namespace_even_an_unchanged_function_is_handed_over(
+    caplog: pytest.LogCaptureFixture, namespace: str, place: tuple[str, bool], hands_over: bool
 ) -> None:
     """The edit may be in a default, a decorator or an enclosing function."""
-    earlier, later = (OpenJobs({"report": Definition.of(eval("lambda tick: None", {}))}) for _ in range(2))
+    earlier, later = (OpenJobs({"report": Definition.of(eval("lambda tick: None", {}))}, name) for name in "ab")
     earlier.add(["report"], "/raft/a", ("node", True))
-    later.add(["report"], namespace, place)
+    outdated = later.add(["report"], namespace, place)
     earlier.close()
     later.close()
-    assert caplog.text.count(OUTDATED) == warnings
+    assert outdated == [("report", "a")] * hands_over
+    assert OUTDATED not in caplog.text
 
 
 def test_a_program_can_give_each_cluster_object_its_own_function(
@@ -151,27 +155,46 @@ def test_a_page_that_runs_again_is_told_to_declare_its_job_once() -> None:
             exec(page, {"cluster": cluster})
 
 
-def test_the_parent_of_a_reloader_keeps_its_runs_and_warns_once(caplog: pytest.LogCaptureFixture) -> None:
-    runs: list[tauraft.Tick] = []
-
-    def run_once_more() -> None:
-        before = len(runs)
-        cluster.schedules.trigger("report")
-        wait_until(lambda: len(runs) > before)
-
-    before = signal.getsignal(signal.SIGTERM)
+@pytest.mark.parametrize("edited", ["texts.py", ".env"])
+def test_the_parent_of_a_reloader_runs_jobs_until_the_first_edit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, edited: str
+) -> None:
+    monkeypatch.setattr(reloader, "_IMPORTED_AT_S", time.time() - 0.1)
+    monkeypatch.setitem(sys.modules, "texts", module := ModuleType("texts"))
+    module.__file__ = str(tmp_path / "texts.py")
+    config = Config("app", log_config=None)
+    config.reload_dirs, config.reload_includes = [tmp_path], [".env"]
+    before = signal.signal(signal.SIGTERM, BaseReload(config, print, []).signal_handler)
     try:
         with MemoryCluster() as cluster:
-            cluster.cron("@yearly", name="report", overlap="allow")(runs.append)
-            run_once_more()
-            assert "reloader" not in caplog.text
-            signal.signal(signal.SIGTERM, BaseReload(Config("app", log_config=None), print, []).signal_handler)
-            for _ in range(3):
-                run_once_more()
+            cluster.cron("@yearly", name="job")(lambda tick: None)
+            (tmp_path / "server.log").touch()
+            cluster.schedules.trigger("job")
+            wait_until(lambda: states(cluster) == ["OK"])
+            (tmp_path / edited).touch()
+            cluster.schedules.trigger("job")
+            wait_until(lambda: f"cannot load the edit of {tmp_path / edited}" in caplog.text)
+            wait_until(lambda: cluster.schedules.history("job")[0].attempts == 0, "the run is handed back")
+            assert states(cluster) == ["FIRED", "OK"]
     finally:
         signal.signal(signal.SIGTERM, before)
-        reloader._warn_once.cache_clear()
-    assert caplog.text.count("parent process of the reloader") == 1
+
+
+@pytest.mark.slow
+def test_a_rerun_cell_takes_its_job_and_its_failures_from_the_earlier_cluster_object(tmp_path: Path) -> None:
+    cell = (
+        "@cluster.cron('@yearly', name='job', on_failure=lambda row: cluster.kv.put(row.error, 'VERSION'))\n"
+        "def job(tick):\n    raise ValueError('VERSION')"
+    )
+    notebook, options = Notebook(), {"data_dir": tmp_path, "expect": 1}
+    with tauraft.Cluster("/raft/x", **options) as earlier, tauraft.Cluster("/raft/x", **options) as later:
+        earlier.cron("@yearly", name="other")(lambda tick: None)
+        notebook.run(cell.replace("VERSION", "old"), earlier)
+        notebook.run(cell.replace("VERSION", "new"), later)
+        later.schedules.trigger("job")
+        later.schedules.trigger("other")
+        wait_until(lambda: later.kv.count() and states(later, "other") == ["OK"])
+        assert earlier.kv.get("ValueError: new").value == b"new"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests the warning about cron jobs in gunicorn's master."""
+"""Tests that gunicorn's workers run the cron jobs of a cluster object that its master has started."""
 
 from __future__ import annotations
 
@@ -8,27 +8,71 @@ from pathlib import Path
 
 import pytest
 
-APPLICATION = """
-import tauraft
+pytestmark = pytest.mark.slow
 
-cluster = tauraft.Cluster("/raft/x", storage="memory", expect=1)
-cluster.cron("@yearly", name="job")(lambda tick: None)
+APPLICATION = """
+import os, pathlib, signal, tauraft
+
+cluster, importer = tauraft.Cluster("/raft/x", data_dir="data", expect=1), os.getpid()
+state = "before the hooks"
+
+@cluster.cron("@every 1s", name="job")
+def job(tick):
+    if os.getpid() != importer:
+        print("a worker runs the job", state, flush=True)
+        os.kill(importer, signal.SIGTERM)
+    elif pathlib.Path("master.pid").exists():
+        print("the master runs the job", flush=True)
+
 cluster.start()
 application = print
 """
-CONFIGURATION = """
-import os, signal
-
+HOOKS = """
 def post_worker_init(worker):
-    os.kill(worker.ppid, signal.SIGTERM)
+    import app
+    app.state = "after the hooks"
+"""
+LAUNCHER = """
+import app
+from gunicorn.app.wsgiapp import run
+run()
+"""
+ASYNC_APPLICATION = """
+import asyncio, tauraft
+
+cluster = tauraft.AsyncCluster("/raft/x", storage="memory")
+cluster.cron("@yearly", name="job")(print)
+asyncio.new_event_loop().run_until_complete(cluster.start())
+application = print
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("options", "warnings"), [(["--preload"], 1), ([], 0)])
-def test_only_gunicorns_master_warns_about_its_jobs(tmp_path: Path, options: list[str], warnings: int) -> None:
-    (tmp_path / "app.py").write_text(APPLICATION)
-    (tmp_path / "gunicorn.conf.py").write_text(CONFIGURATION)
-    command = [sys.executable, "-m", "gunicorn", "--bind=127.0.0.1:0", "--no-control-socket", *options, "app"]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (ended.returncode, ended.stderr.count("runs cron jobs too")) == (0, warnings), ended.stderr
+def serve(folder: Path, application: str, hooks: str, arguments: str) -> subprocess.CompletedProcess[str]:
+    for name, text in (("app.py", application), ("gunicorn.conf.py", hooks), ("launcher.py", LAUNCHER)):
+        (folder / name).write_text(text)
+    options = ["--bind=127.0.0.1:0", "--no-control-socket", "--pid=master.pid", "app"]
+    command = [sys.executable, *arguments.split(), *options]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("hooks", "arguments"),
+    [
+        pytest.param(HOOKS, "-m gunicorn --preload", id="preload"),
+        pytest.param(HOOKS + "    app.cluster.start()", "-m gunicorn --preload", id="a hook starts it again"),
+    ],
+)
+def test_only_a_worker_runs_the_jobs_of_a_preloaded_application(tmp_path: Path, hooks: str, arguments: str) -> None:
+    ended = serve(tmp_path, APPLICATION, hooks, arguments)
+    assert (ended.returncode, set(ended.stdout.splitlines())) == (0, {"a worker runs the job after the hooks"}), ended
+
+
+def test_a_launcher_leaves_its_jobs_to_the_workers_once_it_has_become_the_master(tmp_path: Path) -> None:
+    """The launcher runs the node, so it would get every run."""
+    ended = serve(tmp_path, APPLICATION, HOOKS, "launcher.py")
+    assert (ended.returncode, ended.stdout.splitlines()[-1]) == (0, "a worker runs the job after the hooks"), ended
+
+
+def test_an_async_cluster_with_jobs_that_is_open_in_the_master_is_refused(tmp_path: Path) -> None:
+    ended = serve(tmp_path, ASYNC_APPLICATION, "", "-m gunicorn --preload")
+    assert ended.returncode and "start the object only in the application's lifespan" in ended.stderr, ended

@@ -15,7 +15,7 @@ import trio
 import tauraft
 from tauraft import AsyncCluster, Cluster, Node, errors
 from tauraft.testing import MemoryCluster
-from tests.polling import wait_until
+from tests.polling import until, wait_until
 
 NAMESPACE = "/raft/test"
 
@@ -95,3 +95,15 @@ def test_a_cluster_closed_before_its_first_start_cannot_start() -> None:
     cluster.close()
     with pytest.raises(errors.AlreadyClosed, match="before it started"):
         cluster.start(5)
+
+
+def test_a_job_runs_after_a_restart_although_a_close_has_overtaken_its_declaration() -> None:
+    cluster, ran = AsyncCluster(NAMESPACE, storage="memory", discovery=[]), []
+
+    async def story() -> None:
+        async with cluster:
+            cluster.cron("@yearly", name="report", run_now=True)(ran.append)
+        async with cluster:
+            await until(lambda: ran)
+
+    asyncio.run(story())

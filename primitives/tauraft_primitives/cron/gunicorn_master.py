@@ -1,21 +1,84 @@
-"""Warns if gunicorn's master runs cron jobs. It keeps them, because no other process may have started the cluster."""
+"""Moves cron jobs from gunicorn's master to its workers.
+
+The master must not run jobs. It reaps every child process, so a job's failed subprocess would report success, and each
+new worker would share the connections that a job has opened. A worker therefore starts each cluster object with jobs
+that was open in the master, unless the application's own hooks have done so.
+"""
 
 from __future__ import annotations
 
-import logging
+import inspect
+import os
+import signal
 import traceback
-from typing import Final
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
-logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
+from tauraft import errors
+from tauraft.handle import AsyncBackgroundWork, BackgroundWork
+
+_ARBITER: Final = "gunicorn.arbiter"
+# The work that workers must start, with the id of the process that has last started it.
+_started_in: Final[WeakKeyDictionary[AsyncBackgroundWork | BackgroundWork, int]] = WeakKeyDictionary()
 
 
-def warn_in_gunicorn_master() -> None:
-    """Log a warning if the caller runs in gunicorn's master. Its children never return from a ``spawn_*`` method."""
-    frames = (frame for frame, _ in traceback.walk_stack(None))
-    methods = [frame.f_code.co_name for frame in frames if frame.f_globals.get("__name__") == "gunicorn.arbiter"]
-    if methods and not any(method.startswith("spawn_") for method in methods):
-        logger.warning(
-            "gunicorn's master runs cron jobs too, because it has started the cluster. Start the cluster only in the "
-            "workers, in post_worker_init. Otherwise new workers share the connections that the master's jobs open, "
-            "and a job's failed subprocess can report success"
+def is_called_by_master() -> bool:
+    """Return whether gunicorn's master is calling this code, to load the application, the configuration or a hook."""
+    methods = [frame.f_code.co_name for frame in _frames_of(_ARBITER, "gunicorn.app.base")]
+    # The master's children never return from a ``spawn_*`` method.
+    return bool(methods) and not any(method.startswith("spawn_") for method in methods)
+
+
+def has_become_master() -> bool:
+    """Return whether this process is a running master, as a launcher is after it has started the cluster and gunicorn."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if getattr(handler, "__module__", None) != _ARBITER:
+        return False
+    # A new worker still has the master's handler while its ``post_fork`` hook runs.
+    return getattr(getattr(handler, "__self__", None), "pid", None) == os.getpid()
+
+
+def start_in_workers(work: AsyncBackgroundWork | BackgroundWork) -> None:
+    """Have each gunicorn worker that this process forks start the cluster object of ``work``, if it is still open."""
+    _started_in[work] = os.getpid()
+
+
+def _frames_of(*modules: str) -> Iterator[FrameType]:
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return (frame for frame in frames if frame.f_globals.get("__name__") in modules)
+
+
+def _after_fork() -> None:
+    """Extend the hook ``post_worker_init`` if this is a new worker.
+
+    A start at the fork would be too early: the worker has yet to drop its privileges and to run ``post_fork``.
+    """
+    for frame in _frames_of(_ARBITER) if _started_in else ():
+        if frame.f_code.co_name == "spawn_worker":
+            settings = frame.f_locals["self"].cfg
+            settings.set("post_worker_init", _followed_by_start(settings.post_worker_init))
+
+
+def _followed_by_start(hook: Callable[[Any], object]) -> Callable[[Any], None]:
+    def post_worker_init(worker: Any) -> None:
+        hook(worker)
+        for work, process in list(_started_in.items()):
+            if process != os.getpid() and not work.tasks.is_closed:
+                _start(work.holder)
+
+    return post_worker_init
+
+
+def _start(cluster: Any) -> None:
+    if inspect.iscoroutinefunction(cluster.start):
+        raise errors.ForkedProcess(
+            f"gunicorn's master has started {cluster!r} and left it open, but a master cannot run cron jobs, and this "
+            "worker has no event loop for them yet; start the object only in the application's lifespan"
         )
+    cluster.start()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -1,7 +1,8 @@
 """Recognizes a job's function that has been defined again, as when a notebook's cell runs a second time.
 
 Within one cluster object, the new function replaces the earlier one. If the cell has also created a new cluster object,
-the earlier object keeps running the earlier function. That gets only a warning, because code may still use the object.
+the earlier object hands the job over to it, but stays open, because code may still use it. If the two objects do not share
+a node, they may belong to different clusters, so each keeps its job, and an edit gets a warning.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from types import CodeType
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
+
+T = TypeVar("T")
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 
@@ -73,38 +76,43 @@ class Definition:
         return shares_node or (old.co_code, old.co_consts, old.co_names) != (new.co_code, new.co_consts, new.co_names)
 
 
-class OpenJobs:
-    """The definitions of one cluster object's jobs, as the other cluster objects of this process see them."""
+class OpenJobs(Generic[T]):
+    """The definitions of the jobs that ``runner`` runs, as the other cluster objects of this process see them."""
 
-    def __init__(self, definitions: Mapping[str, Definition]) -> None:
-        self._definitions = definitions
+    def __init__(self, definitions: Mapping[str, Definition], runner: T) -> None:
+        self._definitions, self._runner = definitions, runner
         self._namespace, self._node, self._runs_node = "", "", False
 
-    def add(self, jobs: Iterable[str], namespace: str, place: tuple[str, bool]) -> None:
-        """Record that the object runs ``jobs``, and warn of each for which another one has an outdated function."""
+    def add(self, jobs: Iterable[str], namespace: str, place: tuple[str, bool]) -> list[tuple[str, T]]:
+        """Record that the object runs ``jobs``. Return each job that another runner must hand over, with that runner."""
         self._namespace, (self._node, self._runs_node) = namespace, place
         _open[id(self)] = self
         others = [
             one for ref in _open.valuerefs() if (one := ref()) and one is not self and one._namespace == namespace
         ]
+        outdated: list[tuple[str, T]] = []
         for job in jobs:
-            if any(self._outdates(other, job) for other in others):
+            earlier = [other for other in others if self._outdates(other, job)]
+            outdated += [(job, other._runner) for other in earlier if self._shares_node(other)]
+            if not all(map(self._shares_node, earlier)):
                 logger.warning(
-                    "job %r was defined again, but an earlier cluster object of this process is still open, and runs "
-                    "the earlier function. Close that object. If no variable refers to it any more, restart the kernel "
-                    "or the process. In a notebook, start the cluster in a cell of its own", job
+                    "job %r was defined again on another node, and an earlier cluster object of this process still runs "
+                    "the earlier function on its own node. To stop that, close the earlier object, or restart the kernel "
+                    "or the process. In a notebook, start a cluster in memory in a cell of its own", job
                 )  # fmt: skip
+        return outdated
 
     def close(self) -> None:
         _open.pop(id(self), None)
 
-    def _outdates(self, other: OpenJobs, job: str) -> bool:
+    def _outdates(self, other: OpenJobs[T], job: str) -> bool:
         old, new = other._definitions.get(job), self._definitions.get(job)
+        return old is not None and new is not None and new.outdates(old, shares_node=self._shares_node(other))
+
+    def _shares_node(self, other: OpenJobs[T]) -> bool:
         # All nodes in memory have the same id, but each belongs to one cluster object.
-        shares_node = bool(self._node) and self._node == other._node and not (self._runs_node and other._runs_node)
-        return old is not None and new is not None and new.outdates(old, shares_node=shares_node)
+        return bool(self._node) and self._node == other._node and not (self._runs_node and other._runs_node)
 
 
-_open: Final[WeakValueDictionary[int, OpenJobs]] = (
-    WeakValueDictionary()
-)  # by ``id``, because threads can copy this safely
+# The keys are ``id``s, because threads can copy such a dictionary safely.
+_open: Final[WeakValueDictionary[int, OpenJobs[Any]]] = WeakValueDictionary()

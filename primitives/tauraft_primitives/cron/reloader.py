@@ -1,19 +1,43 @@
 """Detects the parent process of an auto-reloader, which restarts its child after an edit but keeps its own old code.
 
-Django's parent takes no runs. The others keep theirs and get a warning, because moving the runs to the child would cut
-one off at each save, and would separate the jobs from any state that the parent has set up.
+Django's parent takes no runs. The others take them until the first edit, because their jobs may need state that only the
+parent has set up, and because their child may not start the cluster at all.
 """
 
 from __future__ import annotations
 
-import logging
+import gc
 import os
 import signal
 import sys
-from functools import cache
-from typing import Final
+import time  # noqa: TID251 - the modification times of files are on the real clock
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
 
-logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
+_IMPORTED_AT_S: Final = time.time()
+_UVICORN: Final = "uvicorn.supervisors.basereload"
+_WERKZEUG: Final = "werkzeug._reloader"
+_HYPERCORN: Final = "hypercorn.run"
+
+
+@dataclass(frozen=True, slots=True)
+class _Watched:
+    """What a reloader watches besides modules: ``files``, and the files below ``folders`` that match ``patterns``."""
+
+    files: tuple[str, ...] = ()
+    folders: tuple[Path, ...] = ()
+    patterns: tuple[str, ...] = ()
+
+    def paths(self) -> Iterator[str | Path]:
+        yield from self.files
+        for folder in self.folders:
+            for pattern in self.patterns:
+                with suppress(OSError, ValueError, NotImplementedError):  # ``rglob`` refuses an absolute pattern
+                    yield from filter(Path.is_file, folder.rglob(pattern))
 
 
 def only_reloads() -> bool:
@@ -23,24 +47,45 @@ def only_reloads() -> bool:
     return os.environ.get("RUN_MAIN") != "true"
 
 
-def warn_in_reloader() -> None:
-    """Log a warning, once, if this is the parent process of Werkzeug's, uvicorn's or Hypercorn's reloader.
+def find_missed_edit() -> str | None:
+    """Return an edited file if this is the parent process of Werkzeug's, uvicorn's or Hypercorn's reloader, or None.
 
     Call this for each run. A process becomes such a parent only after it has imported the application, and the first
     sign of that is the reloader's handler for SIGTERM.
     """
-    match getattr(signal.getsignal(signal.SIGTERM), "__module__", None):
-        case "uvicorn.supervisors.basereload":
-            _warn_once()
-        case "werkzeug._reloader" if os.environ.get("WERKZEUG_RUN_MAIN") != "true":
-            _warn_once()
-        case "hypercorn.run" if "--reload" in sys.argv:  # the handler is the same without a reloader
-            _warn_once()
+    handler = signal.getsignal(signal.SIGTERM)
+    if getattr(handler, "__module__", None) not in (_UVICORN, _WERKZEUG, _HYPERCORN):
+        return None
+    if (watched := _watched_by(handler)) is None:
+        return None
+    # Reading an attribute in the usual way would make a lazy module load itself.
+    modules = [object.__getattribute__(one, "__dict__") for one in sys.modules.copy().values() if _is_module(one)]
+    for path in (*(names.get("__file__") for names in modules), *watched.paths()):
+        with suppress(OSError, TypeError):
+            if _IMPORTED_AT_S < os.stat(path).st_mtime <= time.time():
+                return str(path)
+    return None
 
 
-@cache
-def _warn_once() -> None:
-    logger.warning(
-        "cron jobs run in the parent process of the reloader, which does not see your edits. Restart the whole command "
-        "after you edit a job, or start the cluster only in the process that serves requests"
-    )
+def _is_module(value: object) -> bool:
+    return issubclass(type(value), type(sys))
+
+
+@lru_cache(maxsize=1)
+def _watched_by(handler: Any) -> _Watched | None:
+    """Return what the server that has installed ``handler`` watches, or None unless this is its reloader's parent."""
+    if handler.__module__ == _UVICORN:
+        config = handler.__self__.config
+        return _Watched(folders=tuple(config.reload_dirs), patterns=tuple(config.reload_includes))
+    if handler.__module__ == _WERKZEUG:
+        if os.environ.get("WERKZEUG_RUN_MAIN") == "true":
+            return None
+        reloaders = _instances_of(*sys.modules[_WERKZEUG].reloader_loops.values())
+        return _Watched(files=tuple(file for reloader in reloaders for file in reloader.extra_files))
+    config = sys.modules["hypercorn.config"].Config  # Hypercorn has the same handler without a reloader
+    return _Watched() if any(one.use_reloader for one in _instances_of(config, *config.__subclasses__())) else None
+
+
+def _instances_of(*kinds: type) -> list[Any]:
+    """Return the objects of these classes. The servers keep them only in local variables of the main thread."""
+    return [one for one in gc.get_referrers(*kinds) if type(one) in kinds]
