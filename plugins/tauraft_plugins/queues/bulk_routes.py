@@ -74,8 +74,8 @@ class DeadLetters:
 async def put_items(call: Call, queue: str, items: tuple[NewItem, ...]) -> ItemsPut:
     """Atomically add up to 1,000 items to a queue, in this order, and return the result for each.
 
-    Each item has the fields of `POST /v1/queues/{queue}/items`. An item whose `id` the queue already has is reported as
-    a `duplicate`, and does not keep the others from being added.
+    Each item has the fields of `POST /v1/queues/{queue}/items`. An item that is reported as a `duplicate` does not keep
+    the others from being added, but the error `dead-letter` does.
     """
     check_count(len(items), "the number of items", MAX_ITEMS, least=0)
     puts = [

@@ -78,8 +78,11 @@ async def put_item(
 ) -> Enqueued:
     """Add an item to a queue.
 
-    If the queue already has an item with this `id`, nothing is added, and `duplicate` is true. The other options work
-    as in `cluster.queue(name).put()` in tauraft's Python API. `delay`, `dedupe_for` and `ttl` are in seconds.
+    If an item with this `id` is waiting or claimed, nothing is added, and `duplicate` is true. A dead letter with this
+    `id` is replaced. If it was buried, or the queue allows only one attempt, the answer is the error `dead-letter`.
+
+    The other options work as in `cluster.queue(name).put()` in tauraft's Python API. `delay`, `dedupe_for` and `ttl`
+    are in seconds.
     """
     return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
 
