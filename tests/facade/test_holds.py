@@ -438,10 +438,10 @@ def test_permits_are_counted_over_all_sessions(cluster: Primitives, other: Primi
         assert semaphore.info().available == 0
 
 
-def test_a_different_semaphore_size_raises_mismatch_until_resize(cluster: Primitives, other: Primitives) -> None:
+def test_a_semaphore_keeps_its_holders_size_until_it_is_resized(cluster: Primitives, other: Primitives) -> None:
     first = cluster.semaphore("s", 1)
-    with first, pytest.raises(errors.Mismatch):
-        other.semaphore("s", 2).acquire(timeout=5)
+    with first, pytest.raises(errors.WaitTimeout):
+        other.semaphore("s", 2).acquire(timeout=0)
     with first:
         waits = InThread(lambda: other.semaphore("s", 1).acquire(timeout=10))
         wait_until(lambda: bool(first.info().waiters), "it waits", timeout_s=5)

@@ -17,7 +17,7 @@ from tauraft_primitives.semaphores.messages import (
     ReleasePermits,
     Resize,
 )
-from tests.primitives.harness import Harness
+from tests.primitives.harness import Harness, SessionOf
 
 
 @pytest.fixture
@@ -57,7 +57,99 @@ def test_a_request_for_more_permits_than_are_free_waits(replica: Harness) -> Non
     assert not replica.open().run(AcquirePermits("s", 3, 2)).is_done
 
 
-def test_another_number_of_permits_is_a_mismatch(replica: Harness) -> None:
+def admitted(session: SessionOf, *sizes: int) -> list[int]:
+    """Ask for one permit with each size, without waiting. Return the tokens of the grants, and 0 for each refusal."""
+    tokens = []
+    for size in sizes:
+        try:
+            tokens.append(session.run(AcquirePermits("x", size, patience=0.0)).value.token)
+        except WouldWait:
+            tokens.append(0)
+    return tokens
+
+
+def most_holders(replica: Harness, size: int) -> int:
+    session = replica.open()
+    count = sum(map(bool, admitted(session, *[size] * 10)))
+    session.end()
+    return count
+
+
+@pytest.mark.parametrize(
+    ("sizes", "granted"),
+    [
+        ((4, 2, 4), [True, True, False]),  # a holder's size
+        ((4, 4, 2, 4), [True, True, False, True]),  # the caller's size
+    ],
+)
+def test_the_lowest_size_among_the_holders_and_the_caller_decides(
+    replica: Harness, sizes: tuple[int, ...], granted: list[bool]
+) -> None:
+    assert list(map(bool, admitted(replica.open(), *sizes))) == granted
+
+
+def test_a_higher_size_applies_once_the_holders_of_the_lower_one_have_left(replica: Harness) -> None:
+    old, new = replica.open(), replica.open()
+    admitted(old, 1)
+    waiting = [new.run(AcquirePermits("x", 3)) for _ in range(4)]
+    assert available(replica) == 0 and not waiting[0].is_done
+    replica.restore()
+    old.end()
+    assert [reply.is_done for reply in waiting] == [True, True, True, False]
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_request_from_level_7_keeps_its_size_at_level_8(waits: bool) -> None:
+    replica = Harness(Semaphores, level=7)
+    first, old, new = (replica.open() for _ in range(3))
+    if waits:
+        first.run(AcquirePermits("x", 2, 2))
+    old.run(AcquirePermits("x", 2))
+    replica.raise_level(8)
+    waiting = [new.run(AcquirePermits("x", 5)) for _ in range(3)]
+    first.end()
+    assert [reply.is_done for reply in waiting] == [True, False, False]
+    old.end()
+    assert all(reply.is_done for reply in waiting)
+
+
+def test_a_resize_to_a_lower_size_limits_all_callers_until_it_is_undone(replica: Harness) -> None:
+    replica.open().run(Resize("x", 2, 5))
+    assert [most_holders(replica, size) for size in (5, 2, 8, 1, 5)] == [2, 2, 2, 1, 2]
+    replica.open().run(Resize("x", 5))
+    assert [most_holders(replica, size) for size in (8, 5)] == [8, 5]
+
+
+def test_a_resize_to_a_higher_size_ends_when_a_caller_passes_that_size(replica: Harness) -> None:
+    replica.open().run(Resize("x", 6, 3))
+    assert [most_holders(replica, size) for size in (3, 4, 3, 6, 3)] == [6, 4, 6, 6, 3]
+
+
+def test_a_holders_own_size_counts_beside_a_lower_one_that_was_raised(replica: Harness) -> None:
+    alice = replica.open()
+    alice.run(Resize("x", 6, 2))
+    assert list(map(bool, admitted(alice, 2, 3, 2, 2))) == [True, True, True, False]
+
+
+def test_the_end_of_a_resize_refuses_a_waiter_that_no_longer_fits(replica: Harness) -> None:
+    alice = replica.open()
+    alice.run(Resize("x", 4, 2))
+    admitted(alice, 2)
+    many = alice.run(AcquirePermits("x", 2, 4))
+    assert alice.run(AcquirePermits("x", 4)).is_done
+    with pytest.raises(Mismatch):
+        _ = many.value
+
+
+@pytest.mark.parametrize(("latest", "of_the_handle"), [(2, 6), (6, 2)])
+def test_a_resize_limits_the_highest_size_that_callers_pass(replica: Harness, latest: int, of_the_handle: int) -> None:
+    most_holders(replica, latest)
+    replica.open().run(Resize("x", 4, of_the_handle))
+    assert [most_holders(replica, size) for size in (6, 2)] == [4, 2]
+
+
+def test_below_level_8_another_number_of_permits_is_a_mismatch() -> None:
+    replica = Harness(Semaphores, level=7)
     alice = replica.open()
     first = alice.run(AcquirePermits("x", 2))
     for permits, count in ((3, 1), (2, 3)):
@@ -77,9 +169,9 @@ def test_resize_admits_waiters_and_never_revokes_held_permits(replica: Harness) 
     second = bob.run(AcquirePermits("x", 1))
     carol.run(Resize("x", 3))
     assert second.is_done
-    third = carol.run(AcquirePermits("x", 3, 1))
+    third = carol.run(AcquirePermits("x", 1, 1))
     assert third.is_done
-    big = carol.run(AcquirePermits("x", 3, 3))
+    big = carol.run(AcquirePermits("x", 1, 3))
     carol.run(Resize("x", 2))
     with pytest.raises(Mismatch):
         _ = big.value
@@ -94,11 +186,8 @@ def test_resize_admits_waiters_and_never_revokes_held_permits(replica: Harness) 
 
 
 def test_a_pool_may_be_sized_before_it_is_used(replica: Harness) -> None:
-    alice = replica.open()
-    alice.run(Resize("x", 2))
-    assert alice.run(AcquirePermits("x", 2)).is_done
-    with pytest.raises(Mismatch):
-        _ = alice.run(AcquirePermits("x", 3)).value
+    replica.open().run(Resize("x", 2))
+    assert available(replica) == 2
 
 
 def test_give_back_frees_only_a_permit_of_the_same_session_and_makes_its_token_stale(replica: Harness) -> None:
@@ -154,11 +243,11 @@ def test_a_resized_pool_outlasts_the_idle_ones_from_level_7_on(
     assert len(replica.fsm(Semaphores).pools) == 2
 
 
-def test_a_mismatch_advises_to_put_the_size_into_the_name() -> None:
+def test_a_higher_size_than_a_resize_allows_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     with MemoryCluster() as cluster:
-        cluster.semaphore("x", 1).acquire().release()
-        with pytest.raises(Mismatch, match="put the number of permits into the name"):
-            cluster.semaphore("x", 2).try_acquire()
+        cluster.semaphore("x", 4).resize(2)
+        cluster.semaphore("x", 8).try_acquire()
+    assert "passed 8 permits for the semaphore 'x', but gets only 2" in caplog.text
 
 
 def test_the_number_of_idle_pools_is_bounded(replica: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

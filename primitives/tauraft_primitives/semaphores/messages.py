@@ -24,7 +24,11 @@ Permits: TypeAlias = Annotated[int, partial(check_count, most=MAX_PERMITS)]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SemaphoreInfo:
-    """The state of a semaphore. ``available`` is negative if it was resized to fewer permits than are held."""
+    """The state of a semaphore.
+
+    ``permits`` is the lowest size among its holders. ``available`` is negative if it was resized to fewer permits than
+    are held.
+    """
 
     name: str
     permits: int
@@ -37,9 +41,8 @@ class SemaphoreInfo:
 class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES, touches="name"):
     """Wait for ``count`` permits, and acquire them.
 
-    ``permits`` is the size that the caller expects the semaphore to have, that is, its total number of permits. If
-    ``Resize`` has changed the size, both the original size and the current size are accepted. Any other number raises
-    ``Mismatch``.
+    ``permits`` is the caller's size for the semaphore, that is, its total number of permits. The request waits until
+    it fits into that size and into the size of every holder. ``Resize`` overrides those sizes.
     """
 
     name: Name
@@ -73,8 +76,8 @@ class Resize(Checked, Command[None], fsm=SEMAPHORES, touches="name"):
     Current holders keep their permits. After a reduction, waiters get no permits until the number in use has dropped
     far enough.
 
-    ``old_permits`` is the size that callers pass. It is used if the cluster has no record of the semaphore, for example
-    because the record was evicted. Those callers then get the new size, and not ``Mismatch``.
+    ``old_permits`` is the size that callers pass, which the new size replaces. The cluster may not know it, for example
+    because its record of the semaphore was evicted.
     """
 
     name: Name

@@ -54,10 +54,12 @@ def _check_rwlocks(fsm: RwLocks) -> Iterator[str]:
 
 def _check_semaphores(fsm: Semaphores) -> Iterator[str]:
     used = Counter[str]()
+    sizes = defaultdict(set)
     for (name, _), hold in fsm.holds.items():
         used[name] += hold.asked.count
+        sizes[name].add(hold.asked.size)
     for name, waiter in _first_waiters(fsm.waiters).items():
-        if used[name] + waiter.count <= fsm.pools[name].permits:
+        if used[name] + waiter.count <= min(map(fsm.pools[name].limit, {waiter.size, *sizes[name]})):
             yield f"a waiter could be granted permits of {name!r}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 from fractions import Fraction
 from random import Random
@@ -19,7 +20,7 @@ from tauraft_primitives.locks.messages import LOCKS, RenewAll
 from tauraft_primitives.rwlocks.handle import AsyncRwHold, AsyncRwLock, AsyncRwMode
 from tauraft_primitives.semaphores.handle import AsyncSemaphore
 from tests.simulator.chaos.dense.holds import HoldSubject, draw_timeout, linger, passes
-from tests.simulator.chaos.dense.scene import Actor
+from tests.simulator.chaos.dense.scene import Actor, Scene
 
 # Only the locks of the pair are broken or acquired together. They can therefore be free but reserved for a waiter.
 PAIR: Final = ("left", "right")
@@ -186,10 +187,37 @@ class RwLocks(HoldSubject):
 class Semaphores(HoldSubject):
     handles = (AsyncSemaphore,)
 
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self._sizes: defaultdict[str, dict[AsyncHold, int]] = defaultdict(dict)
+
     async def script(self) -> None:
         await self.lose_a_holder("the permit", lambda cluster: cluster.semaphore("lost", 1).acquire())
+        async with self.scene.actor() as actor:
+            for sizes in ((1, 2), (2, 1)):
+                for size in sizes:
+                    if hold := await actor.cluster.semaphore(f"sizes {sizes}", size).try_acquire():
+                        self._check_sizes(hold, size)
+
+    def _check_sizes(self, hold: AsyncHold, size: int) -> None:
+        """Record a new hold of one permit, and check that no holder is among more holders than it allows (SAFETY 141)."""
+        sizes = {one: its for one, its in (self._sizes[hold.name] | {hold: size}).items() if passes(one)}
+        self._sizes[hold.name] = sizes
+        self.require(
+            all(len(sizes) <= its for its in sizes.values()),
+            f"{hold.name} has holders with the sizes {[*sizes.values()]}",
+        )
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
+        await (self._use_another_size if random.random() < 0.3 else self._use_or_resize)(cluster, random)
+
+    async def _use_another_size(self, cluster: AsyncClient, random: Random) -> None:
+        name, size = self.scene.current("deployed", 2), random.randint(1, PERMITS)
+        async with await cluster.semaphore(name, size).acquire(draw_timeout(random)) as hold:
+            self._check_sizes(hold, size)
+            await self.work(hold, random)
+
+    async def _use_or_resize(self, cluster: AsyncClient, random: Random) -> None:
         semaphore = cluster.semaphore(self.contested_name(), PERMITS, timeout=draw_timeout(random))
         count = random.choice((1, 2))
         if random.random() < 0.15:
