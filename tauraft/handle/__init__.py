@@ -69,6 +69,7 @@ from tauraft.handle.protocols import (
 )
 from tauraft.handle.signals import AsyncSignal, Signal
 from tauraft.handle.tenure import Tenure
+from tauraft.handle.transactions import DatabaseTransaction as DatabaseTransaction  # only for the bundled hooks
 from tauraft.handle.watches import AsyncWatch, Watch
 from tauraft.types import as_seconds
 from tauraft.util.user_input import clean as clean_text, seconds as parse_seconds

@@ -65,6 +65,7 @@ class Membership(Hold):
     """
 
     _guards_block = False  # the block goes on with the next token
+    _guards_rows = False
 
     def __init__(self, holder: Holder, group: str, joined: Joined, metadata: bytes, started: float) -> None:
         self.id, self.metadata = joined.id, metadata

@@ -64,6 +64,7 @@ class AsyncMembership(AsyncHold):
     """
 
     _guards_block = False  # the block goes on with the next token
+    _guards_rows = False
 
     def __init__(self, holder: AsyncHolder, group: str, joined: Joined, metadata: bytes, started: float) -> None:
         self.id, self.metadata = joined.id, metadata

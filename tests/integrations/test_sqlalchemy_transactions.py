@@ -1,0 +1,246 @@
+"""Tests that holds and claims respect SQLAlchemy's transactions (SAFETY 130). The soak tier repeats this on PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+
+import pytest
+
+from tauraft import errors
+from tauraft.handle.transactions import is_write
+from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tests.integrations.postgres import running_postgres
+
+pytest.importorskip("sqlalchemy", reason="needs the package sqlalchemy")
+from sqlalchemy import Column, Integer, create_engine, func, insert, select
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Session
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Sale(Base):
+    __tablename__ = "sales"
+    id = Column(Integer, primary_key=True)
+
+
+HOLDS = {
+    "lock": lambda cluster: cluster.lock("stock"),
+    "lock_all": lambda cluster: cluster.lock_all(["stock", "till"]),
+    "write lock": lambda cluster: cluster.rwlock("stock").write,
+    "semaphore": lambda cluster: cluster.semaphore("stock", 1),
+    "term": lambda cluster: cluster.election("stock").leadership(),
+}
+WRITES = {"pending": lambda session: session.add(Sale()), "sent": lambda session: session.execute(insert(Sale))}
+each_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+
+
+@pytest.fixture(scope="module", params=["sqlite", pytest.param("postgresql", marks=pytest.mark.soak)])
+def url(request):
+    if request.param == "sqlite":
+        yield None
+        return
+    with running_postgres() as home:
+        yield f"postgresql+psycopg://shop@/postgres?host={home}&port=5432"
+
+
+@pytest.fixture
+def engine(url, tmp_path):
+    engine = create_engine(url or f"sqlite:///{tmp_path}/db")
+    Base.metadata.drop_all(engine)
+    Base.metadata.create_all(engine)
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def cluster():
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+def sold(engine):
+    with engine.begin() as connection:  # this would also commit what a refused transaction has left in the pool
+        return connection.scalar(select(func.count(Sale.id)))
+
+
+def refused():
+    return pytest.raises(errors.InvalidArgument, match=r"SQLAlchemy transaction .* Commit inside the block")
+
+
+@each_write
+@pytest.mark.parametrize("hold", HOLDS.values(), ids=HOLDS)
+def test_leaving_a_block_with_uncommitted_writes_raises_and_releases(cluster, engine, hold, write):
+    with Session(engine) as session, refused(), hold(cluster):
+        write(session)
+    with hold(cluster), Session(engine) as session, session.begin():
+        write(session)
+    assert sold(engine) == 1
+
+
+def test_release_with_uncommitted_writes_of_a_connection_raises(cluster, engine):
+    with refused(), engine.begin() as connection:
+        hold = cluster.lock("stock").acquire()
+        connection.execute(insert(Sale))
+        hold.release()
+    assert (cluster.lock("stock").locked(), sold(engine)) == (False, 0)
+
+
+@each_write
+def test_catching_the_error_does_not_let_the_transaction_commit(cluster, engine, write):
+    with refused(), Session(engine) as session, session.begin():
+        with suppress(errors.InvalidArgument), cluster.lock("stock"):
+            write(session)
+        session.flush()
+    assert sold(engine) == 0
+
+
+@each_write
+def test_a_failed_block_whose_savepoint_is_rolled_back_lets_the_transaction_commit(cluster, engine, write):
+    with Session(engine) as session, session.begin():
+        with suppress(KeyError), session.begin_nested(), cluster.lock("stock"):
+            write(session)
+            raise KeyError
+        write(session)
+    assert sold(engine) == 1
+
+
+def test_a_transaction_is_rolled_back_if_its_lock_is_lost(cluster, engine):
+    lock = cluster.lock("stock", ttl=5, renew=False)
+    with pytest.raises(errors.LockLost, match="cannot commit"), lock, engine.begin() as connection:
+        connection.execute(insert(Sale))
+        cluster.advance(6)
+    assert sold(engine) == 0
+
+
+@each_write
+def test_reads_and_rolled_back_writes_are_not_refused(cluster, engine, write):
+    with Session(engine) as session, session.begin():
+        session.execute(insert(Sale))
+        with cluster.lock("stock"):
+            session.scalar(select(Sale))
+            savepoint = session.begin_nested()
+            write(session)
+            savepoint.rollback()
+    assert sold(engine) == 1
+
+
+def test_writes_in_autocommit_mode_are_not_refused(cluster, engine):
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection, cluster.lock("stock"):
+        connection.execute(insert(Sale))
+    assert sold(engine) == 1
+
+
+def test_a_session_may_commit_into_an_outer_transaction_that_never_commits(cluster, engine):
+    with engine.connect() as connection:
+        outer = connection.begin()
+        with Session(connection) as session, cluster.lock("stock"):
+            session.add(Sale())
+            session.commit()
+        with refused():
+            outer.commit()
+    assert sold(engine) == 0
+
+
+def test_a_pool_thread_that_holds_a_lock_for_one_request_may_write_for_another(cluster, engine):
+    with ThreadPoolExecutor(1) as pool, Session(engine) as session, session.begin():
+        hold = pool.submit(copy_context().run, cluster.lock("stock").acquire).result()
+        pool.submit(copy_context().run, session.add, Sale()).result()
+        hold.release()
+    assert sold(engine) == 1
+
+
+def test_a_write_in_a_thread_of_an_async_block_is_refused(engine):
+    async def handler(session):
+        async with AsyncMemoryCluster() as cluster, cluster.lock("stock"):
+            await asyncio.to_thread(session.add, Sale())
+
+    with Session(engine) as session, refused():
+        asyncio.run(handler(session))
+
+
+def test_a_task_that_outlives_the_block_may_commit_later(engine):
+    async def background(has_written, may_commit):
+        with Session(engine) as session, session.begin():
+            session.add(Sale())
+            has_written.set()
+            await may_commit.wait()
+
+    async def handler():
+        has_written, may_commit = asyncio.Event(), asyncio.Event()
+        async with AsyncMemoryCluster() as cluster, cluster.lock("stock"):
+            task = asyncio.create_task(background(has_written, may_commit))
+            await has_written.wait()
+        may_commit.set()
+        await task
+
+    asyncio.run(handler())
+    assert sold(engine) == 1
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_an_async_session_must_commit_inside_the_block(url, engine):
+    async def handler():
+        async_engine = create_async_engine(url)
+        async with AsyncMemoryCluster() as cluster, AsyncSession(async_engine) as session:
+            async with cluster.lock("stock"), session.begin():
+                await session.execute(insert(Sale))
+            with refused():
+                async with cluster.lock("stock"):
+                    await session.execute(insert(Sale))
+            with refused():
+                await session.commit()
+        await async_engine.dispose()
+
+    asyncio.run(handler())
+    assert sold(engine) == 1
+
+
+def test_once_is_not_recorded_with_uncommitted_writes(cluster, engine):
+    with Session(engine) as session, refused():
+        cluster.once("payment").run(lambda turn: session.add(Sale()))
+    assert cluster.once("payment").run(lambda turn: "again", timeout=0) == b"again"
+
+
+def test_a_claim_with_uncommitted_writes_returns_its_item(cluster, engine):
+    queue = cluster.queue("sales")
+    queue.put("a")
+    with Session(engine) as session, refused(), queue.claim():
+        session.add(Sale())
+    assert queue.stats().delayed == 1
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        ("(SELECT 1) UNION (SELECT 2)", False),
+        ("/* update */ -- insert\n select 1 FOR UPDATE", False),
+        ("WITH a AS (SELECT 1 FOR UPDATE) SELECT * FROM a", False),
+        ("SET LOCAL lock_timeout = 1", False),
+        ("WITH a AS (UPDATE b SET c = 1 RETURNING c) SELECT * FROM a", True),
+        ("WITH a AS (SELECT 1) INSERT INTO b SELECT * FROM a", True),
+        ("/* select */ delete from a", True),
+        ("CALL sell()", True),
+    ],
+)
+def test_a_statement_counts_as_a_write_unless_it_is_known_to_read(statement, expected):
+    assert is_write(statement) is expected
+
+
+@pytest.mark.slow
+def test_a_program_without_either_library_tracks_no_hold():
+    program = """if True:
+        import sys, tauraft.testing
+        with tauraft.testing.MemoryCluster() as cluster, cluster.lock("stock") as hold:
+            assert hold._use is None
+        assert not {"django", "sqlalchemy", "tauraft_integrations.databases"} & set(sys.modules)
+    """
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
