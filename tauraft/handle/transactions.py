@@ -24,6 +24,7 @@ from tauraft import errors
 from tauraft.engine.bridge import Work
 from tauraft.engine.bridge.scopes import has_ended, scope_here, thread_number
 from tauraft.engine.running_blocks import blocks_here
+from tauraft.fsm.tables.uncollected import never_collect
 from tauraft.util.late_imports import import_late
 
 logger: Final = logging.getLogger("tauraft")  # noqa: TID251 - never used on the engine's thread
@@ -75,6 +76,7 @@ def begin_use(held: Held, ties: Ties | None = None) -> Use | None:
     use = Use(held)
     use.outer, use.ties, use.scope, use.number, use.is_closed = outer, ties, scope_here(), next(_numbers), False
     use.until_pruning = PRUNE_AFTER if outer is None else outer.until_pruning - 1
+    never_collect(use)  # only an open transaction leads back to it
     _newest.set(use)
     if not use.until_pruning:
         use.until_pruning = PRUNE_AFTER + sum(1 for _ in _open_uses())
@@ -159,13 +161,19 @@ class Ties:
     """The open transactions that have written under one hold."""
 
     def __init__(self, held: Held) -> None:
-        self.held = held
+        self._held = ref(held)  # the tied transactions have the strong references
         # The task or thread that wrote. It is None for a thread other than the one that acquired the hold.
         self.writers: dict[DatabaseTransaction, int | None] = {}
         self.refusal: Callable[[], errors.TauraftError] | None = None
         self.is_undone = False  # a rollback has undone the work before the release
         # While the hold is kept, this has one item. The thread that pops it settles the hold or takes it again.
         self._keeping: list[tuple[Hashable, Work]] = []
+
+    @property
+    def held(self) -> Held:
+        held = self._held()
+        assert held is not None
+        return held
 
     @property
     def can_keep(self) -> bool:
@@ -188,7 +196,7 @@ class Ties:
     def keep(self, use: Use, held: Held, key: Hashable) -> None:
         """End ``use``, and leave ``held`` to the tied transactions. ``kept_here(key)`` finds it until they end."""
         use.is_closed, use.ties = True, None
-        self.held, self.is_undone = held, False
+        self._held, self.is_undone = ref(held), False
         for transaction in tuple(self.writers):
             transaction.note_release(self)
         _kept.setdefault(key, []).append(self)
@@ -263,6 +271,7 @@ class DatabaseTransaction:
         self.has_writes = has_writes
         self.is_excused = False  # a release does not raise for the writes so far, but it still prevents their commit
         self._tied: list[Ties] = []
+        self._holds: list[Held] = []  # keeps those of ``_tied`` from being collected
         self._undo: list[Callable[[], object]] = []
         self._savepoints: dict[str, int] = {}  # the length of ``_undo`` at each savepoint
 
@@ -301,10 +310,12 @@ class DatabaseTransaction:
             ties = use.ties = use.ties or Ties(held)
             if self not in ties.writers:
                 self._tied.append(ties)
+                self._holds.append(held)
                 self._undo.append(partial(self._untie, ties))
             ties.writers[self], self.is_excused = here if is_own else other, False
 
     def note_release(self, ties: Ties) -> None:
+        self._holds.append(ties.held)
         self._undo.append(partial(setattr, ties, "is_undone", True))
 
     def check(self) -> None:
@@ -318,6 +329,7 @@ class DatabaseTransaction:
         """Settle the holds that only this transaction still keeps. Raise if one was lost during the commit."""
         tied, self._tied, self._undo, self._savepoints = self._tied, [], [], {}
         with ExitStack() as settlements:  # it goes on with the others if one is interrupted
+            settlements.callback(self._holds.clear)
             for ties in reversed(tied):
                 settlements.callback(self._untie, ties, is_committed=is_committed)
             for ties in tied:
