@@ -26,7 +26,7 @@ violated.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from random import Random
 from typing import Literal
@@ -205,6 +205,8 @@ class Raft:
         self.may_vote = True
         self.may_have_lost_term = False  # see ``doubts_leader``
         self.may_lead = True  # False if this replica cannot apply entries; it still votes and stores entries
+        # Whether a leader may confirm reads now. If this returns False, the driver must call ``resume_reads`` later.
+        self.may_serve_reads: Callable[[], bool] = lambda: True
         self.prompt_peers: frozenset[str] | None = None  # see ``withhold_from_all_but``
         self._random = random
         self._election_timeout = 0
@@ -418,6 +420,11 @@ class Raft:
             # Every replica has the same membership at this entry, so all of them ignore the change.
             return self.membership
         return self.membership
+
+    def resume_reads(self) -> None:
+        """Confirm the reads that have waited for ``may_serve_reads``."""
+        if isinstance(self._state, Leader):
+            self._state.resume_reads()
 
     def read_index(self, context: int) -> None:
         """Request the log index that must be applied before a linearizable read can be served.

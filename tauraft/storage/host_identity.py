@@ -41,21 +41,6 @@ def boot_id() -> str:
         return sys.platform
 
 
-def boot_clock_id(offsets_file: str = "/proc/self/timens_offsets") -> str:
-    """Return a name that two processes share only if they read the same boot clock, or "" if that clock is unknown.
-
-    Time namespaces have the same boot id, but each adds its own offset to the clock.
-    """
-    try:
-        if boot_id() == sys.platform:
-            return ""
-        return " ".join([boot_id(), *Path(offsets_file).read_text().split()])
-    except FileNotFoundError:  # this kernel has no time namespaces
-        return boot_id()
-    except OSError:
-        return ""
-
-
 def is_container(environment: Mapping[str, str] = os.environ, root: str = "/") -> bool:
     """Return whether this process runs in a container created from an image.
 

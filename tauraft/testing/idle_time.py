@@ -82,10 +82,12 @@ class IdleTime:
             local_ns.append(renewals._looks[0][0])
         machine, expiry = replica.machine, (SYSTEM, f"session/{session.id}")
         timers = (at_ns for (at_ns, _), timer in machine.system.timers.items() if (timer.fsm, timer.key) != expiry)
-        now_ns, wall_ns = replica.cluster_clock.stamp()
+        now_ns, wall_ns = replica.cluster_clock.read()
         return min(
             min(local_ns) - self._clock.monotonic_ns(),
             next(timers, math.inf) - now_ns,
+            next(iter(machine.system.data_timers), (math.inf,))[0] - machine.system.stopped_ns - now_ns,
+            0 if machine.system.passes else math.inf,
             (machine.next_wall_deadline_ns() or math.inf) - wall_ns,
         )
 

@@ -135,19 +135,3 @@ def test_containers_of_one_image_on_two_hosts_are_told_apart(monkeypatch: pytest
     here = machine.whereabouts("a"), machine.whereabouts("")
     reboot(monkeypatch)
     assert {machine.whereabouts("a"), machine.whereabouts("")}.isdisjoint(here)
-
-
-def test_each_boot_and_each_time_namespace_has_its_own_boot_clock(tmp_path: Path, monkeypatch) -> None:
-    (tmp_path / "host").write_text("monotonic 0 0\nboottime 0 0\n")
-    (tmp_path / "container").write_text("monotonic 0 0\nboottime 3600 0\n")
-    names = set()
-    for boot in "first", "second":
-        monkeypatch.setattr(machine, "boot_id", lambda boot=boot: boot)
-        names |= {machine.boot_clock_id(str(tmp_path / name)) for name in ("host", "host", "container", "old kernel")}
-    assert len(names - {""}) == 6
-
-
-def test_the_boot_clock_is_unknown_without_a_boot_id_or_readable_offsets(tmp_path: Path, monkeypatch) -> None:
-    assert machine.boot_clock_id(str(tmp_path)) == ""
-    monkeypatch.setattr(machine, "boot_id", lambda: machine.sys.platform)
-    assert machine.boot_clock_id() == ""

@@ -124,7 +124,10 @@ class Leader:
 
     def ask_read(self, read: AskedRead) -> None:
         self.reads.ask(read)
-        if self.has_own_commit and not self.reads.is_round_in_flight:
+        self.resume_reads()
+
+    def resume_reads(self) -> None:
+        if not self.reads.is_round_in_flight and self._may_start_round():
             self._start_round()
 
     @property
@@ -269,7 +272,7 @@ class Leader:
             # The heartbeat wakes every member anyway, so send to all of them. The next majority then shows which
             # members are currently the fastest.
             self._spare_nobody()
-            if self.reads.has_waiting and self.has_own_commit:
+            if self._may_start_round():
                 self._start_round(self.heartbeat_payload)
             else:
                 self._send_heartbeats(self.heartbeat_payload)
@@ -393,11 +396,14 @@ class Leader:
         while uncommitted and uncommitted[0][0] <= index:
             self._uncommitted_bytes -= uncommitted.popleft()[1]
         self.must_flush = True
-        if was_first and self.reads.has_waiting:
+        if was_first and self._may_start_round():
             self._start_round()
         return True
 
     # Reading.
+
+    def _may_start_round(self) -> bool:
+        return self.reads.has_waiting and self.has_own_commit and self._raft.may_serve_reads()
 
     def _start_round(self, payload: bytes = b"") -> None:
         self.reads.start_round(self._raft.me, self._raft.log.commit)
@@ -423,7 +429,7 @@ class Leader:
                     ):
                         # The follower must apply up to this index before it can serve the read.
                         asker.must_send = self.must_flush = True
-            if self.reads.is_round_in_flight or not self.reads.has_waiting or not self.has_own_commit:
+            if self.reads.is_round_in_flight or not self._may_start_round():
                 return
             self.reads.start_round(raft.me, raft.log.commit)
             self._send_heartbeats()

@@ -116,11 +116,18 @@ class Rounds:
         self._sent_ns: dict[int, int] = {}
         self._readings: dict[Member, _Reading] = RecentMap()
         self._confirmed = 0
+        self._boottimes_ns: dict[int, int] = {}
 
-    def start(self, now: int) -> None:
+    def start(self, now: int, boottime_ns: int = 0) -> None:
         self.number += 1
-        self._sent_ns[self.number] = now
+        self._sent_ns[self.number], self._boottimes_ns[self.number] = now, boottime_ns
         self._sent_ns.pop(self.number - REMEMBERED_ROUNDS, None)
+        self._boottimes_ns.pop(self.number - REMEMBERED_ROUNDS, None)
+
+    @property
+    def confirmed_boottime_ns(self) -> int:
+        """The boot time at which the newest round that a quorum has answered was sent."""
+        return self._boottimes_ns.get(self._confirmed, 0)
 
     def sent_ns(self, number: int) -> int | None:
         """Return the time at which heartbeat round ``number`` was sent, or None if it is too old to be remembered."""

@@ -169,11 +169,14 @@ class ServedReplica(Protocol):
         ``seen_now_ns`` is the latest time that the reading client has seen.
         """
 
-    def answer(self, query: Query[Any], now_ns: int) -> Any:
+    def answer(self, query: Query[Any], now_ns: int, *, can_wait: bool = False) -> Any:
         """Run a query's handler on the applied state at time ``now_ns``, and return its result.
 
-        Exceptions propagate.
+        Exceptions propagate. With ``can_wait``, ``Behind`` is raised if the query must wait for overdue timers.
         """
+
+    def has_overdue_data(self, plugin: str, data_ns: int) -> bool:
+        """Return whether the plugin has a timer on the data clock that is due at ``data_ns``."""
 
     def decode(self, payload: bytes) -> Message[Any]:
         """Decode the message in ``payload``. Raise ``InvalidCommand`` if it is invalid."""

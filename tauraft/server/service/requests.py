@@ -33,7 +33,7 @@ from tauraft.server.service.fair_limit import FairLimit, too_many
 from tauraft.server.service.lagging_reads import LaggingReads
 from tauraft.server.service.sql_limits import SqlLimits
 from tauraft.server.service.type_checks import misfit
-from tauraft.server.state_machine import PluginErrors, explain
+from tauraft.server.state_machine import Behind, PluginErrors, explain
 from tauraft.util.names import SYSTEM
 
 MAX_CALLS: Final = 64
@@ -79,13 +79,14 @@ class Requests:
         self._asks = self._sweeps = 0
         self._lagging = LaggingReads[_Waiting](replica)
         self._paused: list[_Waiting] = []  # queries of a plugin that is being migrated; each sweep tries them again
+        self._behind: list[tuple[Behind, _Waiting]] = []  # queries that wait for overdue timers
         self._sql_limits = SqlLimits()
         self._plugin_errors = PluginErrors()  # limits logging, since clients could trigger an error at will
 
     @property
     def is_waiting(self) -> bool:
         """Whether any request is waiting for the cluster, so that ``sweep`` must be called."""
-        return bool(self.asked or self._waiting or self._unconfirmed or self._lagging or self._paused)
+        return bool(self.asked or self._waiting or self._unconfirmed or self._lagging or self._paused or self._behind)
 
     def forget(self, end: ClientConnection) -> None:
         """Cancel the SQL queries of a connection that has closed. Its other requests are dropped at their next try."""
@@ -153,6 +154,7 @@ class Requests:
         self._try_again()
         paused, self._paused = self._paused, []
         self._resume(paused)
+        self._resume_behind()
         if self._lagging:
             self._resume(self._lagging.sweep(lambda waiting: waiting.end.is_closed))
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
@@ -187,21 +189,31 @@ class Requests:
             waiting.do()
 
     def applied(self) -> None:
-        """Run the queries that were waiting for the timestamp of the entry that has just been applied."""
+        """Run the queries that were waiting for the timestamp or the timers of the entry that was just applied."""
         if self._lagging:
             self._resume(self._lagging.take_due())
+        if self._behind:
+            self._resume_behind()
+
+    def _resume_behind(self) -> None:
+        replica, behind, self._behind = self._replica, self._behind, []
+        for why, waiting in behind:
+            if waiting.end.is_closed or replica.suspension or not replica.has_overdue_data(why.plugin, why.data_ns):
+                self._end_wait(waiting, replica.suspension)
+            else:
+                self._behind.append((why, waiting))
 
     def _resume(self, lagging: list[_Waiting]) -> None:
         for waiting in lagging:
             self._end_wait(waiting, self._replica.suspension)
 
-    def _serve(self, end: ClientConnection, ask: Ask, *, has_lagged: bool = False) -> None:
+    def _serve(self, end: ClientConnection, ask: Ask, *, has_lagged: bool = False, has_waited: bool = False) -> None:
         """Run a query once the connection has buffer space for its answer.
 
         A client may send queries faster than it reads the answers. If too many are already waiting, the query fails
         with ``Overloaded``.
         """
-        if not end.postpone(partial(self._serve_now, end, ask, has_lagged), len(ask.payload) + 100):
+        if not end.postpone(partial(self._serve_now, end, ask, has_lagged, has_waited), len(ask.payload) + 100):
             self.fail(
                 end,
                 ask.request,
@@ -210,7 +222,7 @@ class Requests:
                 ),
             )
 
-    def _serve_now(self, end: ClientConnection, ask: Ask, has_lagged: bool) -> None:
+    def _serve_now(self, end: ClientConnection, ask: Ask, has_lagged: bool, has_waited: bool) -> None:
         replica = self._replica
         if (suspension := replica.suspension) is not None and not suspension.serves_stale:
             end.turn_away(suspension.reason)  # the suspension began while the query was postponed
@@ -254,9 +266,12 @@ class Requests:
             refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
-            data = encode_direct_answer(query, replica.answer(query, now_ns))
+            data = encode_direct_answer(query, replica.answer(query, now_ns, can_wait=not is_stale and not has_waited))
             # Report the time only if the query has seen it, because the client's later queries wait for that time.
             reply = Response(ask.request, index, data, now_ns if replica.time_reads != time_reads else 0)
+        except Behind as behind:
+            self._wait_for_timers(end, ask, has_lagged, behind)
+            return
         except Exception as error:  # a plugin's error must not stop the service
             is_paused = type(error) is errors.PluginSuspended and error.plugin == replica.paused_plugin != ""
             is_early = type(error) is errors.InvalidCommand and replica.awaits_upgrade(ask.payload)
@@ -281,6 +296,17 @@ class Requests:
             self._lagging.add(needed_ns, _Waiting(end, len(ask.payload), again, refuse))
         else:
             self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
+
+    def _wait_for_timers(self, end: ClientConnection, ask: Ask, has_lagged: bool, behind: Behind) -> None:
+        """Run a query when the timers that are overdue now have fired. Waiting for later ones might never end."""
+        if not self._shares.try_acquire(end, len(ask.payload)):
+            self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
+            return
+        again = partial(self._serve, end, ask, has_lagged=has_lagged, has_waited=True)
+        self._behind.append(
+            (behind.with_traceback(None), _Waiting(end, len(ask.payload), again, partial(self.fail, end, ask.request)))
+        )
+        self._retry_soon()
 
     def _failure_of_query(self, error: BaseException, is_own: bool) -> bytes:
         if isinstance(error, errors.TauraftError):

@@ -67,7 +67,7 @@ class CommandAttachments:
     def _schedule(self, row: tuple[Attachment, ...], timer_key: str, value: bytes) -> None:
         for one in row:
             payload = one.payload.removesuffix(_NIL) + value if one.has_open_field else one.payload
-            self._timers.schedule(one.fsm, timer_key, self._context.now_ns, payload, False)
+            self._timers.schedule(one.fsm, timer_key, self._context.now_ns, payload)
 
 
 def forget_attachments(system: System, name: str) -> None:

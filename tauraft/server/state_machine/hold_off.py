@@ -59,7 +59,7 @@ class HoldOff:
         self._runner.in_own_scope(partial(self._timers.cancel, *HOLD_OFF))
         if duration_ns:
             ends_ns, payload = self._runner.now_ns + duration_ns, self._registry.encode(Tick())
-            self._runner.in_own_scope(partial(self._timers.schedule, *HOLD_OFF, ends_ns, payload, False))
+            self._runner.in_own_scope(partial(self._timers.schedule, *HOLD_OFF, ends_ns, payload))
 
     def prolong(self, duration_ns: int) -> None:
         """Grant no hold for at least ``duration_ns``. A deferred command that is due earlier is then deferred again."""

@@ -77,7 +77,7 @@ class KeptTimers:
 
     def _schedule(self, timer: TimerRow, at_ns: int) -> None:
         runner = self._runner
-        runner.in_own_scope(partial(runner.timers.schedule, timer.fsm, timer.key, at_ns, timer.payload, False))
+        runner.in_own_scope(partial(runner.timers.schedule, timer.fsm, timer.key, at_ns, timer.payload))
 
     def _needs_other_code(self, payload: bytes) -> bool:
         runner = self._runner

@@ -30,7 +30,7 @@ class Present:
 
     def begin(self, whose: str, wall_ns: int, payload: bytes) -> None:
         """Let ``whose`` see ``wall_ns`` until the entries reach it, and then run ``payload``. Call this in a scope."""
-        self._timers.schedule(SYSTEM, _PREFIX + whose, wall_ns, payload, True)
+        self._timers.schedule(SYSTEM, _PREFIX + whose, wall_ns, payload, "wall")
 
     def of(self, whose: str) -> int:
         """Return the present that was logged for ``whose``, or 0 if the entries' time has reached it."""

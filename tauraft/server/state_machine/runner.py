@@ -27,6 +27,7 @@ from tauraft.fsm.codecs.payloads import check_answer, encode_answer
 from tauraft.fsm.codecs.tolerant import tolerant_message_codec
 from tauraft.fsm.declarations.attributes import all_tables, guarding
 from tauraft.fsm.declarations.collisions import is_handler
+from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.tables import TableSet
@@ -50,6 +51,7 @@ from tauraft.server.state_machine.handlers.monitor import HandlerMonitor, blame
 from tauraft.server.state_machine.handlers.plugin_errors import Explanations
 from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
 from tauraft.server.state_machine.handlers.timer_units import TimerUnits
+from tauraft.server.state_machine.lanes import Behind, Lanes, why_behind
 from tauraft.server.state_machine.present import Present
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.replay.plugin_trace import PluginTrace
@@ -87,6 +89,7 @@ class Runner:
         self.add_tables(self.system)
         self.timers = Timers(self.system)
         self.present = Present(self.system, self.timers)
+        self.lanes = Lanes(self.system)
         self.lines = Lines(self.sessions, self.system)
         self.revision = 0
         self.now_ns = 0
@@ -124,6 +127,9 @@ class Runner:
         self.successor: Successor | None = None  # the next version of the paused plugin, while its rows are converted
         # Whether the running command has needed the paused plugin, or None if no command is running.
         self._is_postponed: bool | None = None
+        self._has_caller = False  # whether a command is running that can wait for a lane, unlike that of a timer
+        self.awaited_lane = ""  # the plugin for whose overdue timers the last command must wait
+        self._query_waits = False  # whether a query is running that can wait for overdue timers
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
         self.on_refused_timer: Callable[[RefusedTimer], object] = lambda refused: None  # also only for logging
@@ -132,6 +138,11 @@ class Runner:
     def present_ns(self) -> int:
         """The cluster's wall time, even while the entries' time is held back after a gap (SAFETY 106)."""
         return self.present.seen_by(SYSTEM, self.wall_ns)
+
+    @property
+    def data_ns(self) -> int:
+        """The time of the last entry on the data clock (SAFETY 123)."""
+        return self.now_ns + self.system.stopped_ns
 
     def counters(self) -> tuple[int, int, int, int, int]:
         """Return the replicated numbers that are not stored in rows."""
@@ -189,8 +200,12 @@ class Runner:
         """
         return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
-    def answer(self, query: Query[Any], now_ns: int = 0) -> Any:
-        """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry."""
+    def answer(self, query: Query[Any], now_ns: int = 0, *, can_wait: bool = False) -> Any:
+        """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry.
+
+        With ``can_wait``, raise ``Behind`` instead of showing data whose time is over.
+        """
+        self._query_waits = can_wait
         fsm = self.wake(query.fsm)
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
@@ -208,6 +223,8 @@ class Runner:
         suspended = self.why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
+        if (self.system.passes.rows or self.system.data_timers.rows) and not self.checks_deadlines(query.fsm):
+            self.wait_for_timers(query.fsm)
         if self.paused and self._must_wait_for(query.fsm):
             raise self._postpone()
         handler = self.guarded(fsm, handler)
@@ -217,6 +234,30 @@ class Runner:
             raise
         except BaseException as error:  # SystemExit, for example, would stop the whole engine
             raise RuntimeError(f"the query's handler raised {type(error).__name__}") from error
+        finally:
+            self._query_waits = False
+
+    def checks_deadlines(self, name: str) -> bool:
+        """Return whether a plugin's commands and queries are right even before its overdue timers have fired."""
+        return is_bundled(name) and (fsm := self.wake(name)) is not None and FsmOptions(type(fsm)).checks_deadlines
+
+    def wait_for_timers(self, name: str) -> None:
+        """Make the running command or query wait if it can, and the plugin has overdue timers (SAFETY 124)."""
+        if self._has_caller and self.lanes.must_wait(name):
+            self._is_postponed, self.awaited_lane = True, name
+            raise why_behind(name)
+        if self._query_waits and not self.tables.in_scope and self.lanes.has_overdue_data(name, self.data_ns):
+            raise Behind(name, self.data_ns)
+
+    def times_of(self, name: str) -> tuple[int, int]:
+        """Return what a plugin's command or timer sees on the wall clock and on the data clock."""
+        current = self.lanes.pass_of(name)
+        if current is None:
+            return self.present.seen_by(name, self.wall_ns, is_timer=self.context.is_of_timer), self.data_ns
+        if not self.checks_deadlines(name):
+            return current.wall_ns, current.data_ns
+        is_own_timer = self.lanes.fired is not None and self.lanes.fired.row.fsm == name
+        return current.wall_ns if is_own_timer else self.wall_ns, self.data_ns
 
     def guarded(self, fsm: FSM, code: Callable[..., R]) -> Callable[..., R]:
         """Return a function of ``fsm``, wrapped so that from level 8 on it fails if it keeps state in an attribute."""
@@ -239,6 +280,13 @@ class Runner:
         # Advance the wall clock from the last entry's timestamp by as much as the cluster time has advanced.
         wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.timers.next_deadlines_ns()[1])
         return AnswerContext(self, fsm, now_ns, wall_ns)
+
+    def times_of_query(self, name: str, now_ns: int, wall_ns: int) -> tuple[int, int]:
+        """Return what a plugin's query sees on the wall clock and on the data clock, if it runs at these times."""
+        data_ns = now_ns + self.system.stopped_ns
+        if self.level < levels.HAS_LANES or self.checks_deadlines(name):
+            return self.present.seen_by(name, wall_ns), data_ns
+        return self.lanes.times_of_query(name, wall_ns, data_ns)
 
     def measurements(self, now_ns: int) -> Iterator[Sample]:
         """Yield the samples of the active plugins. A plugin whose code fails is logged and contributes none."""
@@ -286,6 +334,8 @@ class Runner:
                 )
             )
             raise Refused("not-active", f"{fsm.fsm_name} {why}")
+        if not self.checks_deadlines(fsm.fsm_name) or self.lanes.has_overdue_data(fsm.fsm_name, self.data_ns):
+            self.wait_for_timers(fsm.fsm_name)  # the reader sees the rows, and not what the handlers make of them
         if self.paused and self._must_wait_for(fsm.fsm_name):
             raise self._postpone()
         return found
@@ -463,17 +513,17 @@ class Runner:
         A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
         because no caller could retry it. If ``run`` is passed, it is called instead of ``run_command``.
 
-        A command that needs the paused plugin is rolled back too, and its result is ``POSTPONED``.
+        A command that needs the paused plugin, or one with overdue timers, is rolled back too, with the result ``POSTPONED``.
         """
         first, commands = self.revision + 1, self.user_commands
         effects, order, lines = len(self.effects), self.timers.order, len(self.log_lines)
-        self._is_postponed = False
+        self._is_postponed, self._has_caller, self.awaited_lane = False, session_id is not None, ""
         try:
             result = self.attempt(run or self.run_command, message, session_id, sequence)
         except MemoryError as error:
             blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
             raise
-        is_postponed, self._is_postponed = self._is_postponed, None
+        is_postponed, self._is_postponed, self._has_caller = self._is_postponed, None, False
         if self.trace.called:
             self.trace.end_command(not isinstance(result, Raised))
         if is_postponed:
@@ -737,6 +787,8 @@ class Runner:
         self.revision += 1
         if type(message) is Barrier:
             return self.revision, False
+        if self.system.passes.rows and not self.checks_deadlines(message.fsm):
+            self.wait_for_timers(message.fsm)
         if self.paused and (message.fsm == self.paused or message.fsm in self.system.overdue.rows):
             raise self._postpone()
         found = self.handlers.get(type(message))

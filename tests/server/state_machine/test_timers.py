@@ -162,7 +162,7 @@ def test_timers_with_one_deadline_fire_in_bounded_batches() -> None:
     later_ns, wall_ns = at_ns + 5 * SECOND_NS, replica.wall_ns
     for _ in range(21):
         replica.now_ns, _ = replica.machine.timers.hold_back(later_ns, wall_ns)
-        assert not replica.machine.has_backlog(replica.now_ns, wall_ns)
+        assert not replica.machine.timers.has_backlog(replica.now_ns, wall_ns)
         replica.system(Tick())
     rung = Counter(replica.fsm(Bells).rung.values())
     assert sorted(rung.values()) == [1, *[AT_ONCE] * 20]
@@ -189,7 +189,7 @@ def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:
     assert [place_of(str(number)) for number in (0, AT_ONCE - 1, AT_ONCE, 4 * AT_ONCE - 1)] == [0, 0, 1, 3]
 
     def schedule(key: str) -> int:
-        replica.machine._runner.in_own_scope(lambda: timers.schedule("acme.bells", key, at_ns, b"", False))
+        replica.machine._runner.in_own_scope(lambda: timers.schedule("acme.bells", key, at_ns, b""))
         return place_of(key)
 
     assert schedule("late") == 4

@@ -77,9 +77,6 @@ class Pod(SimulatedNode):
         replica = self.replica
         return bool(replica and replica.raft.leader and replica.me in replica.machine.membership.all_members())
 
-    def boot_clock_id(self) -> str:
-        return f"{self.peer_id}, booted at {self.clock._started_s}"
-
     async def terminate(self, standby_s: float = 0.0) -> str:
         """Close as a process does on SIGTERM, and exit. Return why the pod could not leave, or an empty string.
 
@@ -177,9 +174,6 @@ class _Host:
         self.plugin_code = PluginCode(self.registry)
         self.required_plugins: list[str] = []
         self.namespaces: dict[str, Namespace] = {}
-
-    def boot_clock_id(self) -> str:
-        return self._pod.boot_clock_id()
 
     def age_s(self) -> float:
         return (self.clock.monotonic_ns() - self._began_ns) / 1e9

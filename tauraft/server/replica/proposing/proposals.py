@@ -385,15 +385,23 @@ class ProposalQueue:
         """
         return item.message is None or item.message.fsm in self.closed or bool(item.message.encoded_parts)
 
-    def took(self, messages: Sequence[Message[Any] | None], began_ns: int, ended_ns: int, prepared_ns: int = 0) -> None:
+    def took(
+        self,
+        messages: Sequence[Message[Any] | None],
+        began_ns: int,
+        ended_ns: int,
+        prepared_ns: int = 0,
+        timers_ns: int = 0,
+    ) -> None:
         """Update the cost estimates after an entry with these ``messages`` was applied between the given times.
 
-        ``prepared_ns`` is how long the leader took to prepare the entry.
+        ``prepared_ns`` is how long the leader took to prepare the entry. ``timers_ns`` is the part of both times that
+        went to timers, which is not charged to the commands.
 
         Only the entry's total time is known, so the estimates for all kinds of command in it are scaled by the same
         factor. The individual estimates become accurate as later entries mix the kinds differently.
         """
-        costs, took_ns = self._cost_ns, ended_ns - began_ns + prepared_ns
+        costs, took_ns = self._cost_ns, ended_ns - began_ns + prepared_ns - timers_ns
         entry = self._under_way.popleft() if self._under_way else None
         items = entry[4] if entry is not None and len(entry[4]) == len(messages) else ()
         expected_ns = 0.0
@@ -414,7 +422,7 @@ class ProposalQueue:
             _, _, proposed_ns, rest, _ = entry
             self._least_delay_ns = min(self._least_delay_ns, began_ns - proposed_ns - prepared_ns)
             if rest:
-                self._busy_ns = min(ended_ns - proposed_ns - self._least_delay_ns, MAX_REST_NS // rest)
+                self._busy_ns = min(ended_ns - proposed_ns - self._least_delay_ns - timers_ns, MAX_REST_NS // rest)
                 self._next_heavy_ns = ended_ns + rest * self._busy_ns
                 if proposed_ns < self._shared_until_ns:
                     # The other sessions could not write during this entry, however long it took.

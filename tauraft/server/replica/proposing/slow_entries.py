@@ -23,9 +23,9 @@ class SlowEntries:
     def __init__(self, timers: Timers) -> None:
         self.paused_until_ns = 0
         self._holds_timers = False  # whether timers wait in that pause
-        # The `now` and `wall` of an entry that left due timers. The cluster's clocks stand there until those have
-        # fired. Otherwise more timers could become due all the time, and the commands behind them would never run.
-        self.stopped_at_ns: tuple[int, int] | None = None
+        # The `now` of an entry that left due timers of the cluster clock, which stands there until those have fired.
+        # Otherwise more timers could become due all the time, and the commands behind them would never run.
+        self.stopped_at_ns: int | None = None
         self.fired = 0  # the number of timers that have fired at that time
         self._timers = timers
         self._plugins: set[str] = set()
@@ -36,7 +36,7 @@ class SlowEntries:
     def proposed(self, batch: Batch, items: Sequence[Item], allowance: Allowance, took_ns: int, now_ns: int) -> None:
         """Note a prepared entry that ran these commands, and begin a pause if it was slow."""
         if allowance.left_timers:
-            self.stopped_at_ns, self.fired = (batch.now_ns, batch.wall_ns), allowance.fired
+            self.stopped_at_ns, self.fired = batch.now_ns, allowance.fired
         else:
             self.stopped_at_ns, self.fired = None, 0
         if took_ns > SLOW_NS:
@@ -51,13 +51,13 @@ class SlowEntries:
         """Return whether third-party timers must wait at this local time."""
         return self._holds_timers and now_ns < self.paused_until_ns
 
-    def hold_back(self, now_ns: int, wall_ns: int) -> tuple[int, int]:
-        """Limit the timestamps of the next entry."""
+    def hold_back(self, now_ns: int) -> int:
+        """Limit the `now` of the next entry."""
         stopped_at_ns = self.stopped_at_ns
-        if stopped_at_ns is None or not self._timers.is_any_due(*stopped_at_ns):  # their plugin may have been retired
+        if stopped_at_ns is None or not self._timers.is_shared_due(stopped_at_ns):  # their plugin may have been retired
             self.stopped_at_ns, self.fired = None, 0
-            return now_ns, wall_ns
-        return min(now_ns, stopped_at_ns[0]), min(wall_ns, stopped_at_ns[1])
+            return now_ns
+        return min(now_ns, stopped_at_ns)
 
     def must_wait(self, item: Item) -> bool:
         """Return whether a queued command waits for the end of the pause."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from tauraft.protocol.order import RENEWAL_NS
 from tauraft.server.state_machine.batch import Item
@@ -24,6 +25,7 @@ class Allowance:
         self.guard, self.fired = guard, fired
         self.left: dict[int, Item] = {}  # the commands that must go into a later entry, by their place
         self.left_timers = False  # whether timers are still due at the entry's time
+        self.timers_ns = 0  # how long the timers took
         self._items, self._clock_ns, self._fires_timers = items, clock_ns, fires_timers
         self._timers_end_ns = self._commands_end_ns = 0
 
@@ -36,6 +38,13 @@ class Allowance:
     def firing(self, payload: bytes) -> None:
         self.guard.payload = payload
         self.fired += 1
+
+    @contextmanager
+    def timing(self) -> Iterator[None]:
+        """Count the block's time in ``timers_ns``."""
+        began_ns = self._clock_ns()
+        yield
+        self.timers_ns += self._clock_ns() - began_ns
 
     def leave_timers(self) -> None:
         """Note that timers are still due. As in a single entry, commands wait only for a limited number of them."""

@@ -9,14 +9,10 @@ from typing import NamedTuple
 class Prepared(NamedTuple):
     """The encoded ``effects`` of an entry, and what only the leader needs to know of it.
 
-    ``log_lines`` has what the handlers passed to ``context.log``. The last two fields are the earliest deadlines, on each
-    clock, of the timers that the entry has set and that a plain entry would not fire.
+    ``log_lines`` has what the handlers passed to ``context.log``. ``deadline_ns`` is the earliest deadline of the shared
+    timers that the entry has set and that a plain entry would not fire.
     """
 
     effects: bytes
     log_lines: Sequence[tuple[str, int, str]]
     deadline_ns: int
-    wall_deadline_ns: int
-
-    def has_set_due_timer(self, now_ns: int, wall_ns: int) -> bool:
-        return self.deadline_ns <= now_ns or self.wall_deadline_ns <= wall_ns

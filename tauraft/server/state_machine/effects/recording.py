@@ -15,7 +15,7 @@ from tauraft.server.state_machine.sessions.answers import Answers
 from tauraft.server.state_machine.sessions.changes import SessionChanges
 from tauraft.server.state_machine.sessions.request_ledger import LedgerChange
 from tauraft.server.state_machine.sessions.store import SessionEvent
-from tauraft.server.state_machine.tables import TimerPlace, TimerRow
+from tauraft.server.state_machine.tables import TimerRow
 from tauraft.server.state_machine.timers import TIMER_TABLES
 from tauraft.util.names import SYSTEM
 
@@ -58,13 +58,12 @@ class Recording:
         runner.quota_refusals, runner.evicted_records = self._metrics
         self._answers.checkpoints.answers, runner.explanations = self._checksums, self._explanations
 
-    def new_timers(self) -> Iterator[tuple[TimerPlace, TimerRow]]:
-        """Yield the timers that were set, and are still pending."""
-        system = self._runner.system
-        places = system.timer_places
+    def new_shared_timers(self) -> Iterator[tuple[int, TimerRow]]:
+        """Yield the timers that were set on the cluster clock and are still pending, with their deadlines."""
+        timers = self._runner.system.timers
         for name, key in self._rows:
-            if name == places.name and (place := places.rows.get(key)) is not None:
-                yield place, (system.wall_timers if place.is_wall else system.timers)[place.deadline_ns, place.order]
+            if name == timers.name and (timer := timers.rows.get(key)) is not None:
+                yield key[0], timer
 
     def effects(self, events: list[SessionEvent]) -> Effects:
         """Return the effects of the one entry that has run, which has had these session events."""

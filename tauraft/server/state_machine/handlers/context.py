@@ -10,7 +10,7 @@ import operator
 from collections.abc import Callable
 from datetime import UTC, timedelta
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from tauraft.errors import InvalidCommand, Refused, TauraftError, hide_text
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
@@ -20,6 +20,7 @@ from tauraft.fsm.declarations.misuse import missing_call
 from tauraft.fsm.wording import worded
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.attachments import CommandAttachments
+from tauraft.server.state_machine.tables import TimerClock
 from tauraft.server.state_machine.timers import END
 from tauraft.util.names import SYSTEM, is_bundled
 
@@ -72,7 +73,21 @@ class CommandContext:
 
     @property
     def wall_ns(self) -> int:
-        return self._machine.present.seen_by(self.fsm, self._machine.wall_ns, is_timer=self.session is None)
+        return self._machine.times_of(self.fsm)[0]
+
+    @property
+    def data_ns(self) -> int:
+        machine = self._machine
+        if machine.lanes.running is None and not machine.system.passes.rows:
+            return machine.data_ns
+        return machine.times_of(self.fsm)[1]
+
+    @property
+    def is_of_timer(self) -> bool:
+        return self.session is None
+
+    def has_passed(self, data_ns: int) -> bool:
+        return data_ns <= self.data_ns
 
     @property
     def wall_time(self) -> datetime:
@@ -116,7 +131,7 @@ class CommandContext:
         at_ns: timedelta | datetime | int,
         command: Command[Any],
         *,
-        clock: Literal["cluster", "wall"] | None = None,
+        clock: TimerClock | None = None,
     ) -> None:
         try:
             payload = self._machine.registry.encode(command)
@@ -132,23 +147,42 @@ class CommandContext:
                 except TypeError as error:
                     error.add_note(self._needs_level("schedule", at_ns))
                     raise
-            at_ns, clock = deadline_of(at_ns, clock, self.now_ns)
+            # A duration counts from the real time, also during a pass.
+            at_ns, clock = deadline_of(at_ns, clock, self.now_ns, self._machine.data_ns)
         elif not is_bundled(self.fsm) and (fsm := self._machine.fsms.get(self.fsm)) is not None:
             _, handler = self._machine.monitor.running or ("", "")
+            now_ns = self.data_ns if clock == "data" else self.now_ns
             self._machine.timer_units.check(
-                type(fsm), handler, command.tag, at_ns, clock == "wall", self.now_ns, self.wall_ns
+                type(fsm), handler, command.tag, at_ns, clock == "wall", now_ns, self.wall_ns
             )
-        clock_ns = seen_ns = self.now_ns
-        if clock == "wall":
-            clock_ns = self._machine.wall_ns
-            seen_ns = self._machine.present.seen_by(self.fsm, clock_ns)
-        if at_ns <= seen_ns:
-            # Queue the overdue timer behind the timers that are already due. If a timer's command scheduled it, also
-            # add a delay. Otherwise a timer that keeps rescheduling itself in the past would starve all other timers.
-            at_ns = clock_ns + (AGAIN_NS if self.session is None else 0)
+        if clock != "wall" and (clock != "data" or self.level < levels.HAS_LANES):
+            clock = "cluster"
+        deadline_ns = self._unless_overdue(key, at_ns, clock)
         # The timer table belongs to the system, but is written in the running command's transaction. If the command is
         # rolled back, its timers are too.
-        self.as_system(lambda: self._machine.timers.schedule(self.fsm, key, at_ns, payload, clock == "wall"))
+        self.as_system(lambda: self._machine.timers.schedule(self.fsm, key, deadline_ns, payload, clock))
+
+    def _unless_overdue(self, key: str, at_ns: int, clock: TimerClock) -> int:
+        """Return ``at_ns``, or a later deadline that queues an overdue timer behind those that are already due."""
+        machine = self._machine
+        if clock == "cluster":
+            clock_ns = seen_ns = self.now_ns
+        elif self.level < levels.HAS_LANES:
+            clock_ns, seen_ns = machine.wall_ns, machine.present.seen_by(self.fsm, machine.wall_ns)
+        else:
+            clock_ns = seen_ns = self.wall_ns if clock == "wall" else self.data_ns
+        if at_ns > seen_ns or (clock != "cluster" and self._continues_pass(key, seen_ns - at_ns)):
+            return at_ns
+        # Without a delay, a timer that keeps rescheduling itself in the past would starve all other timers.
+        return clock_ns + (AGAIN_NS if self.session is None else 0)
+
+    def _continues_pass(self, key: str, overdue_ns: int) -> bool:
+        """Return whether a new timer that is this much overdue must fire before the plugin's next command (SAFETY 124)."""
+        fired = self._machine.lanes.fired
+        if fired is None or fired.row.fsm != self.fsm or self.wall_ns - overdue_ns <= fired.wall_ns:
+            return False
+        # A timer whose handler is slower than its period falls behind without an outage, and would never end its pass.
+        return key != fired.row.key or self._machine.lanes.is_catching_up
 
     def cancel(self, key: str) -> None:
         self.as_system(lambda: self._machine.timers.cancel(self.fsm, key))
@@ -270,7 +304,18 @@ class AnswerContext:
     @property
     def wall_ns(self) -> int:
         self._machine.time_reads += 1
-        return self._machine.present.seen_by(self._fsm, self._wall_ns)
+        return self._machine.times_of_query(self._fsm, self._now_ns, self._wall_ns)[0]
+
+    @property
+    def data_ns(self) -> int:
+        self._machine.time_reads += 1
+        return self._machine.times_of_query(self._fsm, self._now_ns, self._wall_ns)[1]
+
+    def has_passed(self, data_ns: int) -> bool:
+        return data_ns <= self._machine.data_ns
+
+    def wait_for_timers(self) -> None:
+        self._machine.wait_for_timers(self._fsm)
 
     @property
     def wall_time(self) -> datetime:
@@ -298,12 +343,14 @@ def wall_time_of(wall_ns: int) -> datetime:
     return EPOCH + timedelta(microseconds=wall_ns // 1000)
 
 
-def deadline_of(when: timedelta | datetime, clock: str | None, now_ns: int) -> tuple[int, Literal["cluster", "wall"]]:
+def deadline_of(when: timedelta | datetime, clock: str | None, now_ns: int, data_ns: int) -> tuple[int, TimerClock]:
     """Return a timer's deadline in nanoseconds, and its clock. ``clock`` is what the handler has passed, if anything."""
-    implied: Literal["cluster", "wall"]
+    implied: TimerClock
     if isinstance(when, timedelta):
         kind, implied, limit = "timedelta", "cluster", "ends within 292 years of the cluster's start"
-        at_ns = now_ns + _nanoseconds(when)
+        if clock in (None, "data") and abs(data_ns + _nanoseconds(when)) <= END:
+            return data_ns + _nanoseconds(when), "data"
+        at_ns = (now_ns if clock == "cluster" else data_ns) + _nanoseconds(when)
     elif when.utcoffset() is None:
         raise ValueError(
             "context.schedule expects a datetime with a time zone, got a naive one; pass tzinfo=UTC, or compute the "

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from tauraft.fsm.tables import row_hash
 from tauraft.server.state_machine.runner import Runner
-from tauraft.server.state_machine.tables import TimerPlace
 
 HASH_MODULUS: Final = 1 << 63
 SPARE_CHANGES: Final = 1_000
@@ -63,8 +62,4 @@ class PluginTimers:
         if place is None:
             return TimerDigest()
         when = f"{place.is_wall} {place.deadline_ns}"  # not its order, which other plugins' timers shift
-        return TimerDigest(row_hash(when, b"", b""), row_hash(when, key.encode(), self._payload(place)))
-
-    def _payload(self, place: TimerPlace) -> bytes:
-        table = self._system.wall_timers if place.is_wall else self._system.timers
-        return table[place.deadline_ns, place.order].payload
+        return TimerDigest(row_hash(when, b"", b""), row_hash(when, key.encode(), self._system.timer_at(place).payload))

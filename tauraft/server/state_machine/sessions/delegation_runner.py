@@ -32,6 +32,7 @@ from tauraft.protocol.system import Open
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.handlers.context import SessionlessContext, needs_session
 from tauraft.server.state_machine.hold_off import HoldOff
+from tauraft.server.state_machine.lanes import why_behind
 from tauraft.server.state_machine.runner import POSTPONED, Result, Runner
 from tauraft.server.state_machine.scheduler import Scheduler
 from tauraft.server.state_machine.sessions.answers import Answers, EncodedAnswer, session_gone
@@ -243,7 +244,8 @@ class DelegationRunner:
         finally:
             runner.context, runner.sessionless_sender = usual, None
         if result is POSTPONED:
-            raise runner.why_paused()  # it has no session to wait in, and a retry with the same request id must run it
+            # It has no session to wait in, and a retry with the same request id must run it.
+            raise why_behind(runner.awaited_lane) if runner.awaited_lane else runner.why_paused()
         kind, data, _ = result
         assert kind is not None
         self._answers.add_to_checksum(message.fsm, kind, data)

@@ -157,7 +157,7 @@ class SessionRunner:
         payload = self._registry.encode(ExpireSession(session.id))
         at_ns = session.expires_ns if at_ns is None else at_ns
         key = f"{SESSION_TIMER}{session.id}"
-        self._runner.in_own_scope(lambda: self._timers.schedule(SYSTEM, key, at_ns, payload, False))
+        self._runner.in_own_scope(lambda: self._timers.schedule(SYSTEM, key, at_ns, payload))
 
     def _go_on_later(self, session: Session) -> None:
         """Mark the session as expired, and set a timer that continues the session's cleanup in a later log entry.

@@ -49,7 +49,7 @@ class Withdrawals:
         elif wait_ns:
             key, at_ns = wait_timer_key(session_id, sequence), min(self._runner.now_ns + wait_ns, INT_MAX)
             self._runner.in_own_scope(
-                lambda: self._timers.schedule(SYSTEM, key, at_ns, self._registry.encode(withdraw), False)
+                lambda: self._timers.schedule(SYSTEM, key, at_ns, self._registry.encode(withdraw))
             )
 
     def cancel_timeout(self, session_id: int, sequence: int) -> None:

@@ -125,7 +125,7 @@ class Activation:
         self._continue_at(runner.now_ns + BETWEEN_PORTIONS_NS)
 
     def _continue_at(self, at_ns: int) -> None:
-        self._runner.in_own_scope(partial(self._timers.schedule, *TIMER, at_ns, self._registry.encode(Tick()), False))
+        self._runner.in_own_scope(partial(self._timers.schedule, *TIMER, at_ns, self._registry.encode(Tick())))
 
     def _convert(self, name: str, row: Migration) -> Migration:
         """Convert one portion of rows, switch to the new version after the last, and return the new progress."""

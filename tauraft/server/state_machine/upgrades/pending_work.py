@@ -49,7 +49,7 @@ def check_commands(new: FSM, old: FSM, system: System, sessions: Sessions, regis
         return
     found = Counter[tuple[str, str]]()
     starts = tuple(pack_bytes([name, tag, {}])[:-1] for tag in removed - new.tags)  # faster than decoding every timer
-    for table in (system.timers, system.wall_timers):
+    for table in (system.timers, system.wall_timers, system.data_timers):
         timers = [row for row in dict.values(table.rows) if row.payload.startswith(starts)]
         found.update((names_of(row.payload)[1], "timers") for row in timers)
     for payload, what in _commands_apart_from_timers(system, sessions, registry):
@@ -64,7 +64,8 @@ def check_commands(new: FSM, old: FSM, system: System, sessions: Sessions, regis
 def uses_of(name: str, tag: str, system: System, sessions: Sessions, registry: Registry) -> str:
     """Count the stored commands of this plugin and tag, as in "timers: 2". Return an empty string if there are none."""
     start = pack_bytes([name, tag, {}])[:-1]  # The command may also be a part of another, such as a transaction.
-    stored = [(row.payload, "timers") for table in (system.timers, system.wall_timers) for row in table.values()]
+    tables = system.timers, system.wall_timers, system.data_timers
+    stored = [(row.payload, "timers") for table in tables for row in table.values()]
     stored += _commands_apart_from_timers(system, sessions, registry)
     found = Counter(what for payload, what in stored if start in payload)
     return ", ".join(f"{what}: {count}" for what, count in sorted(found.items()))

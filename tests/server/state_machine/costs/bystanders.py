@@ -55,7 +55,7 @@ class World(Meter):
         self.busy = self.open()
         # Scheduling takes a shortcut while a clock has few timers, so every world has enough to do without it.
         for is_wall, number in product((False, True), range(AT_ONCE)):
-            timer = SYSTEM, f"{is_wall}/{number}", END, encode_message(Tick()), is_wall
+            timer = SYSTEM, f"{is_wall}/{number}", END, encode_message(Tick()), "wall" if is_wall else "cluster"
             self.machine._runner.in_own_scope(partial(self.machine.timers.schedule, *timer))
         for number in range(count):
             name, holder, waiter = f"{'az'[number % 2]}{number:03}", self.open(), self.open()

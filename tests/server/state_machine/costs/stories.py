@@ -417,7 +417,7 @@ def signing_in(world: World) -> None:
     # A code lasts longer than the bystanders' request ids, so its timer is set anew.
     timers, expire = world.machine.timers, encode_message(console.Expire(hash_of("unused")))
     world.machine._runner.in_own_scope(
-        lambda: timers.schedule(console.CONSOLE, hash_of("unused"), world.now_ns, expire, False)
+        lambda: timers.schedule(console.CONSOLE, hash_of("unused"), world.now_ns, expire)
     )
     world.pass_time(1)
     world.end(me)

@@ -71,7 +71,7 @@ def test_a_plugin_can_be_left_out_while_it_is_being_migrated():
 def test_a_due_timer_of_a_plugin_whose_code_is_missing_is_kept():
     replica, registry = started(), Registry()
     timers, payload = replica.machine.timers, encode_message(Write(1, "a/b"))
-    replica.machine._runner.in_own_scope(lambda: timers.schedule(NAME, "due", replica.now_ns + 1, payload, False))
+    replica.machine._runner.in_own_scope(lambda: timers.schedule(NAME, "due", replica.now_ns + 1, payload))
     registry.keeps_unknown = True
     continue_in(RecoveryMachine(registry), replica)
     replica.advance(1)

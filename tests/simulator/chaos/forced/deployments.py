@@ -28,7 +28,7 @@ async def scale_to_both_extremes(stage: Stage) -> None:
         await orchestrator._scale_to_both_extremes()
 
 
-@forces("stop of a sole member counted")
+@forces("stop counted for data")
 async def stop_a_sole_member(stage: Stage) -> None:
     """Stop the last pod twice. The second start reads a clock that is ahead, which ``checkers.cluster_time`` watches."""
     async with _orchestrating(stage) as orchestrator:

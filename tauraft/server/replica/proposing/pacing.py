@@ -1,0 +1,174 @@
+"""Decides the times of a leader's next entry, and what happens while more timers are due than one entry fires.
+
+Only a proposal calls ``stamp``, which may hold a clock back. ``stops`` measures outages. ``backlog`` watches the shared
+queues of timers, and ``lane_watch`` each plugin's own. ``slow_entries`` paces slow handlers. Below level 8, the wall clock
+has a shared queue too, and ``gap`` then decides who sees the real time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from tauraft.core import Raft
+from tauraft.limits import SECOND_NS
+from tauraft.protocol.system import Suspend
+from tauraft.server.replica.clock import WALL_BOUND_NS, Clock, ClusterClock, LogEnd
+from tauraft.server.replica.pacer import Timing
+from tauraft.server.replica.proposing.backlog import Backlog
+from tauraft.server.replica.proposing.gap import Gap
+from tauraft.server.replica.proposing.lane_watch import LaneWatch
+from tauraft.server.replica.proposing.proposals import ProposalQueue
+from tauraft.server.replica.proposing.slow_entries import SlowEntries
+from tauraft.server.replica.proposing.stops import Stops
+from tauraft.server.state_machine import AT_ONCE, BUNDLED, MAX_FIRED_PER_ENTRY, TOO_MANY_TIMERS, Machine, levels
+from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
+
+TIMER_NS: Final = 100_000  # a generous estimate of the time to run one timer
+MOST_AT_ONCE: Final = MAX_FIRED_PER_ENTRY - AT_ONCE
+WARNS_EVERY_NS: Final = 60 * SECOND_NS
+_log = get_logger("tauraft.plugins")
+
+
+class Pacing:
+    """Paces a leader's timers. It closes ``queue`` to the commands of plugins that must wait."""
+
+    def __init__(
+        self,
+        raft: Raft,
+        machine: Machine,
+        clock: Clock,
+        cluster_clock: ClusterClock,
+        timing: Timing,
+        queue: ProposalQueue,
+        suspend: Callable[[Suspend], object],
+    ) -> None:
+        self._raft, self._machine, self._clock, self._cluster_clock = raft, machine, clock, cluster_clock
+        self._queue, self._suspend, self._read_lag_ns = queue, suspend, int(timing.read_lag_s * SECOND_NS)
+        self.slow, self.gap = SlowEntries(machine.timers), Gap(machine)
+        self.is_settled = False  # False while the leader may be about to raise the level
+        self.is_wall_held = False  # whether due timers limited the `wall` of the last timestamp
+        self.inherited = LogEnd((), 0, 0)
+        self._stops = Stops(machine, clock, int(timing.election_s * SECOND_NS))
+        self._lanes = LaneWatch(machine)
+        self._backlogs: dict[bool, Backlog] = {}  # by whether it is the wall clock's
+        self._is_now_held = False
+        self._warns_ns = 0  # the earliest time for the next warning about a bundled plugin's backlog
+        cluster_clock.next_deadline_ns, cluster_clock.on_heard = machine.timers.next_shared_ns, self._stops.heard
+
+    def begin_term(self, log_end: LogEnd) -> None:
+        self.gap, self.is_settled, self.inherited = Gap(self._machine), False, log_end
+        self.slow.begin_term()
+        self._stops.begin_term(self._raft.term, min(log_end.terms))
+        self.end_backlogs()
+
+    # The time.
+
+    def stamp(self) -> tuple[int, int] | None:
+        """Return the `now` and the `wall` of an entry, or None if nothing may be proposed until the time is known."""
+        boottime_ns = self._clock.boottime_ns()
+        if not self._knows_time(boottime_ns):
+            return None
+        now_ns, wall_ns = self._cluster_clock.stamp(self._hold_back)
+        self._stops.count(now_ns, wall_ns, boottime_ns)
+        return now_ns, wall_ns
+
+    @property
+    def new_stopped_ns(self) -> int:
+        """The ``stopped_ns`` of the entry that was just stamped."""
+        total_ns = self._stops.total_ns
+        return total_ns if total_ns and total_ns > self._machine.system.stopped_ns else 0
+
+    @property
+    def more_timers(self) -> int:
+        """The ``more_timers`` of the next entry."""
+        return self._at_once() - AT_ONCE if self._machine.system.passes.rows else 0
+
+    def is_log_current(self) -> bool:
+        """Return whether the applied state has the real time, so that a read shows nothing overdue (SAFETY 123)."""
+        boottime_ns, machine = self._clock.boottime_ns(), self._machine
+        if not self._knows_time(boottime_ns):
+            return False
+        if machine.level < levels.HAS_LANES:
+            return True
+        now_ns, wall_ns = self._cluster_clock.read()
+        self._stops.count(now_ns, wall_ns, boottime_ns)
+        if self._stops.total_ns - machine.system.stopped_ns > self._read_lag_ns:
+            return False
+        # After a restart, a step of the wall clock since the last entry would count as a part of the stop.
+        return abs(wall_ns - now_ns - (machine.wall_ns - machine.now_ns)) <= WALL_BOUND_NS
+
+    def _knows_time(self, boottime_ns: int) -> bool:
+        machine = self._machine
+        return machine.applied_term == self._raft.term and (
+            machine.level < levels.HAS_LANES or self._cluster_clock.knows_wall_at(boottime_ns)
+        )
+
+    def _at_once(self) -> int:
+        # If commits are slow, small portions of timers would never keep up. Let one entry fire as many timers as can
+        # run during one round trip.
+        return min(max(AT_ONCE, self._queue.way_ns // TIMER_NS), MOST_AT_ONCE)
+
+    def _hold_back(self, now_ns: int, wall_ns: int) -> tuple[int, int]:
+        """Limit the timestamps of the next entry. A wall time of 0 keeps that clock where it is."""
+        machine, system = self._machine, self._machine.system
+        held_now_ns, held_wall_ns = now_ns, wall_ns
+        if len(system.timers.rows) + len(system.wall_timers.rows) > AT_ONCE:
+            held_now_ns, held_wall_ns = machine.timers.hold_back(now_ns, wall_ns, self._at_once())
+        self._is_now_held, self.is_wall_held = held_now_ns < now_ns, held_wall_ns < wall_ns
+        if self.slow.stopped_at_ns is not None:
+            held_now_ns = self.slow.hold_back(held_now_ns)
+        if machine.level >= levels.HAS_LANES:
+            self.gap.end_ns = 0
+            return held_now_ns, wall_ns
+        self.gap.look(wall_ns, is_held_back=self.is_wall_held)
+        if self.gap.end_ns and (machine.level >= levels.CATCHES_UP or not self.is_settled):
+            return held_now_ns, 0
+        return held_now_ns, held_wall_ns
+
+    # Backlogs (SAFETY 107).
+
+    def see_to_backlogs(self, now_ns: int, wall_ns: int, *, has_backlog: bool) -> None:
+        """Throttle, and eventually suspend, a plugin that schedules timers faster than they can run."""
+        machine = self._machine
+        if not (has_backlog or self._is_now_held or self.is_wall_held or machine.system.passes.rows):
+            self.end_backlogs()
+            return
+        monotonic_ns = self._clock.monotonic_ns()
+        for name in self._lanes.look(monotonic_ns):
+            self._blame(name, monotonic_ns)
+        for is_wall, is_held, clock_ns, clocks_ns in (
+            (False, self._is_now_held, now_ns, (now_ns, -1)),
+            (True, self.is_wall_held, wall_ns, (-1, wall_ns)),
+        ):
+            if not is_held and not machine.timers.has_backlog(*clocks_ns):
+                self._backlogs.pop(is_wall, None)
+                continue
+            if is_wall not in self._backlogs:
+                self._backlogs[is_wall] = Backlog(machine.timers, monotonic_ns, is_wall=is_wall)
+            name = self._backlogs[is_wall].count(clock_ns, monotonic_ns)
+            if name and is_wall and is_bundled(name):
+                self.gap.give_up_backlog()
+            elif name and is_wall and self.gap.cut_replay_short(name):
+                continue
+            if name:
+                self._blame(name, monotonic_ns)
+        throttled = [one.throttled for one in self._backlogs.values()]
+        self._queue.closed = self.gap.waiting_plugins().union(self._lanes.throttled, *throttled)
+
+    def end_backlogs(self) -> None:
+        """Let all commands pass again. Call this when no timer is due."""
+        if self._backlogs or self._queue.closed or self._machine.present.of(BUNDLED):
+            self._backlogs.clear()
+            self._queue.closed = self.gap.waiting_plugins()
+        self._lanes.clear()
+
+    def _blame(self, name: str, monotonic_ns: int) -> None:
+        active = self._machine.system.manifest.get(name)
+        if active is not None and not is_bundled(name):
+            _log.error("plugin %s is suspended: %s", name, TOO_MANY_TIMERS)
+            self._suspend(Suspend(name, active.version, TOO_MANY_TIMERS))
+        elif monotonic_ns >= self._warns_ns:
+            self._warns_ns = monotonic_ns + WARNS_EVERY_NS
+            _log.warning("plugin %s is behind: %s", name, TOO_MANY_TIMERS)

@@ -1,0 +1,63 @@
+"""Measures the time that the cluster clock misses in a stop, a sleep or a lost quorum (SAFETY 123).
+
+The data clock is the cluster clock plus that time. Two other clocks bound it. The boot clock is not stepped, but begins
+anew with each process. The wall clock outlasts a restart, but can be stepped. Time counts only if both have seen it pass.
+
+The *lag* of the data clock is another clock's reading minus its own. It stays the same while no time is missed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tauraft.server.replica.clock import WALL_BOUND_NS, Clock
+from tauraft.server.state_machine import Machine, levels
+
+NOISE_NS: Final = 2_000_000  # the clocks are not read at the same instant
+
+
+class Stops:
+    """The total of the missed time, as the leader knows it. ``pause_ns`` is longer than the delay of any heartbeat."""
+
+    def __init__(self, machine: Machine, clock: Clock, pause_ns: int) -> None:
+        self._machine, self._clock, self._pause_ns = machine, clock, pause_ns
+        self.total_ns = 0  # the log has it, or the next entry gets it
+        self._boot_lag_ns = self._wall_lag_ns = 0
+        self._term = 0  # the term of the leader from whose time ``_boot_lag_ns`` was last computed, or 0 if none
+        self._new_term: tuple[int, int] | None = None  # this leader's term and that of its last inherited timestamp
+
+    def heard(self, term: int, now_ns: int) -> None:
+        """Note a leader's time, so that this member can measure the election after it without the wall clock."""
+        lag_ns = self._clock.boottime_ns() - now_ns - self._machine.system.stopped_ns
+        # A leader that has just woken up has yet to log its sleep, and may not live to do so.
+        if not self._term or lag_ns < self._boot_lag_ns + self._pause_ns:
+            self._boot_lag_ns = lag_ns
+        self._term = max(self._term, term)
+
+    def begin_term(self, term: int, term_of_last_timestamp: int) -> None:
+        self._new_term = term, term_of_last_timestamp
+
+    def count(self, now_ns: int, wall_ns: int, boottime_ns: int) -> None:
+        """Add the time that was missed up to these readings. The leader must have applied the entries of other terms."""
+        machine = self._machine
+        if self._new_term is not None:
+            self._count_election(*self._new_term, now_ns, wall_ns, boottime_ns)
+        data_ns = now_ns + self.total_ns
+        by_boot_ns, by_wall_ns = boottime_ns - data_ns - self._boot_lag_ns, wall_ns - data_ns - self._wall_lag_ns
+        if by_boot_ns > NOISE_NS:
+            missed_ns = max(0, min(by_boot_ns, by_wall_ns)) if machine.level >= levels.HAS_LANES else 0
+            self.total_ns += missed_ns
+            self._boot_lag_ns += by_boot_ns - missed_ns
+        elif not -WALL_BOUND_NS <= by_wall_ns <= WALL_BOUND_NS:
+            self._wall_lag_ns += by_wall_ns  # the wall clock was stepped
+
+    def _count_election(self, term: int, last_term: int, now_ns: int, wall_ns: int, boottime_ns: int) -> None:
+        machine = self._machine
+        data_ns = now_ns + machine.system.stopped_ns
+        missed_ns = (wall_ns - data_ns) - (machine.present_ns - machine.data_ns) if machine.wall_ns else 0
+        # A leader that has written no timestamp may not have counted the stop before its own term.
+        if 0 < self._term <= last_term:
+            missed_ns = min(missed_ns, boottime_ns - data_ns - self._boot_lag_ns)
+        missed_ns = missed_ns if missed_ns > NOISE_NS and machine.level >= levels.HAS_LANES else 0
+        self.total_ns, self._term, self._new_term = machine.system.stopped_ns + missed_ns, term, None
+        self._boot_lag_ns, self._wall_lag_ns = boottime_ns - data_ns - missed_ns, wall_ns - data_ns - missed_ns
