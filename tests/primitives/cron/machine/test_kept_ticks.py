@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.machine import crews
 from tauraft_plugins.cron.machine.due import MAX_SKIPPED_ROWS, MISSED_OF_ALL
 from tauraft_primitives.cron.messages import Delete, Pause, Trigger
 from tests.primitives.cron.jobs import START, Runner, declare, done, offsets, rows, states
@@ -169,3 +170,12 @@ def test_a_tick_is_skipped_once_the_earlier_run_shows_a_sign_of_life(sign):
 def test_a_triggered_tick_is_skipped_at_once():
     replica, _, _ = running()
     assert done(replica.open().run(Trigger("job"))).reason == "overlap"
+
+
+def test_the_place_of_a_replaced_run_goes_to_a_waiting_tick(monkeypatch):
+    monkeypatch.setattr(crews, "MAX_RUNS_OF_FUNCTION", 1)
+    replica, runner, _ = running(overlap="replace")
+    put(replica, "job", overlap="replace", run_on="gpu")
+    put(replica, "other", at(15))
+    replica.advance(10)
+    assert runner.take().job == "other"

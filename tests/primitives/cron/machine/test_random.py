@@ -126,7 +126,7 @@ class RandomUse:
             choose(("forbid", "allow", "allow", "queue_one", "replace")),
             retries,
             timeout=choose((None, None, 4.0)),
-            jitter=choose((0.0, 0.0, 1.5)),
+            jitter=choose((0.0, 4.5 if self.replica.machine.level >= 8 else 0.0, 1.5)),
         )
         if self.replica.machine.level >= 5 and self.random.random() < 0.4:
             once = read_spec(START + timedelta(seconds=self.random.randrange(60)))
@@ -241,6 +241,8 @@ class RandomUse:
         self.replica.advance(seconds, wall_seconds=seconds + self.random.choice((0,) * 9 + (11,)))
         if self.replica.machine.level >= 8:
             self.replica.renew(*self.random.sample(self.processes, 1))
+            if self.random.random() < 0.5:
+                self.replica.advance(0, wall_seconds=9)  # an outage, in which cluster time stands still
 
     def disturb(self) -> None:
         level = self.replica.machine.level

@@ -21,6 +21,7 @@ from tauraft.protocol.delegation import OpenFor, RunFor
 from tauraft.protocol.system import Open, Tick, UseToken
 from tauraft.server.state_machine.timers import AT_ONCE, END
 from tauraft.util.names import SYSTEM
+from tauraft_plugins.cron.machine.firing import RETENTION_US
 from tauraft_primitives.barriers import messages as barriers
 from tauraft_primitives.console import messages as console
 from tauraft_primitives.counters import messages as counters
@@ -57,12 +58,15 @@ class World(Meter):
         for is_wall, number in product((False, True), range(AT_ONCE)):
             timer = SYSTEM, f"{is_wall}/{number}", END, encode_message(Tick()), "wall" if is_wall else "cluster"
             self.machine._runner.in_own_scope(partial(self.machine.timers.schedule, *timer))
-        for number in range(count):
-            name, holder, waiter = f"{'az'[number % 2]}{number:03}", self.open(), self.open()
+        names = [f"{'az'[number % 2]}{number:03}" for number in range(count)]
+        self._add_expired(names)
+        for name in names:
+            holder, waiter = self.open(), self.open()
             for add in (self._add_data, self._add_holds, self._add_meetings, self._add_queues, self._add_jobs):
                 add(name, holder, waiter)
             self._add_callers(name, holder)
             self._add_doubted(f"{name}/doubted", holder)
+            self._add_overlap(f"{name}/overlapped")
         self.busy.learn()
         self.advance(10)  # the short locks are lost, and the jobs without a process are reported
 
@@ -136,7 +140,7 @@ class World(Meter):
 
     def _add_jobs(self, name: str, holder: SessionOf, waiter: SessionOf) -> None:
         """Add jobs that are due and have no process, a failure that nobody has taken, and an idle and a hung process."""
-        self.run(holder, cron.Put(f"{name}/unserved", YEARLY, run_now=True))
+        self.run(holder, cron.Put(f"{name}/unserved", YEARLY, cron.Policy(grace=LONG_S), run_now=True))
         zoned = replace(ZONED, timezone=name)
         self.run(holder, cron.Put(f"{name}/stored", zoned, plan=cron.Plan(f"{name}/function"), run_now=True))
         self.run(holder, cron.Subscribe((name, f"{name}/unserved")))
@@ -179,6 +183,22 @@ class World(Meter):
         self.run(lost, cron.Put(name, YEARLY, run_now=True))
         self.run(lost, cron.Finish(self.run(lost, cron.Serve()).token, "failed"))
         self.end(lost)
+
+    def _add_expired(self, names: list[str]) -> None:
+        """Add one-off schedules that have finished and been deleted, and return the wall clock to where it was."""
+        spec = read_spec(cron.moment(0))
+        for name in names:
+            self.run(self.busy, cron.Put(name, spec, cron.Policy(misfire="skip"), cron.Plan(f"{name}/expired")))
+        self.advance(0)
+        self.advance(0, wall_seconds=RETENTION_US / 1e6)
+        self.set_wall_back(RETENTION_US / 1e6)
+
+    def _add_overlap(self, name: str) -> None:
+        """Add a job whose tick will come due while the process of its earlier run is silent."""
+        silent, spec = self.open(), read_spec(cron.moment(self.wall_ns // 1_000 + 5_000_000))
+        self.run(silent, cron.Register((name,)))
+        self.run(silent, cron.Put(name, spec, run_now=True))
+        self.run(silent, cron.Take(1))
 
     def _add_callers(self, name: str, gateway: SessionOf) -> None:
         secret, ttl_ns = name.encode().ljust(32), int(LONG_S * SECOND_NS)

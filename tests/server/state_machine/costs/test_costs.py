@@ -96,7 +96,7 @@ def test_every_withdrawal_is_measured(few: Played) -> None:
 def test_the_bystanders_fill_every_table() -> None:
     tables = [table for fsm in World(FEW).machine.active_fsms() for table in fsm.tables()]
     unfilled = {table.name for table in tables if len(table) < FEW}
-    # The query ``WhereServed`` returns all rows of the first table, so none would be a bystander. The second has one row.
-    assert unfilled == {"tauraft.console/serving", "tauraft.locks/broken_indexed"}, (
+    # The query ``WhereServed`` returns all rows of the first table, so none would be a bystander. The others have one row.
+    assert unfilled == {"tauraft.console/serving", "tauraft.locks/broken_indexed", "tauraft.cron/burst"}, (
         "fill each new table in bystanders.py"
     )
