@@ -578,6 +578,11 @@ class Raft:
         if isinstance(self._state, Leader):
             self._state.heartbeat_payload = payload
 
+    def send_heartbeats(self, payload: bytes) -> None:
+        """Let a leader send one round of heartbeats with this payload now, without waiting for a tick."""
+        if isinstance(self._state, Leader):
+            self._state.send_heartbeats(payload)
+
     # Ready.
 
     def has_ready(self) -> bool:

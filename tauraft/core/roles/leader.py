@@ -275,7 +275,7 @@ class Leader:
             if self._may_start_round():
                 self._start_round(self.heartbeat_payload)
             else:
-                self._send_heartbeats(self.heartbeat_payload)
+                self.send_heartbeats(self.heartbeat_payload)
 
     def _has_active_quorum(self) -> bool:
         active = {member: progress.is_recently_active for member, progress in self.progress.items()}
@@ -407,7 +407,7 @@ class Leader:
 
     def _start_round(self, payload: bytes = b"") -> None:
         self.reads.start_round(self._raft.me, self._raft.log.commit)
-        self._send_heartbeats(payload)
+        self.send_heartbeats(payload)
         self._confirm_reads()
 
     def _confirm_reads(self) -> None:
@@ -432,7 +432,7 @@ class Leader:
             if self.reads.is_round_in_flight or not self._may_start_round():
                 return
             self.reads.start_round(raft.me, raft.log.commit)
-            self._send_heartbeats()
+            self.send_heartbeats()
 
     # Spare members.
 
@@ -472,17 +472,17 @@ class Leader:
             if self._lacks_commit(progress):
                 progress.must_send = self.must_flush = True
         if self._is_round_withheld:
-            self._send_heartbeats()
+            self.send_heartbeats()
 
     def show_life(self) -> None:
         """Send every member the commit index and a heartbeat now, without waiting for the next tick."""
         self.send_withheld()
-        self._send_heartbeats()
+        self.send_heartbeats()
         self.flush()
 
     # Sending.
 
-    def _send_heartbeats(self, payload: bytes = b"") -> None:
+    def send_heartbeats(self, payload: bytes = b"") -> None:
         """Send a heartbeat to every member whose messages are not being deferred.
 
         Periodic heartbeats carry a ``payload``. Heartbeats that only confirm reads carry none, because the reply only

@@ -326,12 +326,12 @@ def test_now_does_not_catch_up_after_a_timer_backlog_held_it_back() -> None:
     cluster_clock = leading(clock)
     clock.advance(0.1)
     began_ns, _ = cluster_clock.stamp()
-    cluster_clock.hold_back = lambda now_ns, wall_ns: (min(now_ns, began_ns + 7), wall_ns)
+    cluster_clock.next_deadline_ns = lambda: began_ns + 7
     for _ in range(20):
         clock.advance(0.1)
         cluster_clock.confirmed([0, 0], [clock.wall] * 2)
-        assert cluster_clock.stamp()[0] == began_ns + 7
-    cluster_clock.hold_back = lambda now_ns, wall_ns: (now_ns, wall_ns)
+        assert cluster_clock.tell() == began_ns + 7
+        assert cluster_clock.stamp(lambda now_ns, wall_ns: (began_ns + 7, wall_ns))[0] == began_ns + 7
     assert cluster_clock.stamp()[0] == began_ns + 7
     for _ in range(10):
         clock.advance(0.1)

@@ -33,6 +33,7 @@ UNMEASURED: Final[dict[type[Message], str]] = {
     **dict.fromkeys(
         (system.BeginMigration, system.ContinueMigration, system.AbandonUpgrade), "It does a part of what Activate did."
     ),
+    system.MoveTimers: "It reads a fixed number of timers, once, when the level rises.",
     system.Dissolve: "It ends the cluster.",
     system.RunDeferred: "It runs one of the measured commands later.",
     **dict.fromkeys((system.Deferred, delegation.Attempt), "It is only stored in a ticket."),

@@ -75,8 +75,8 @@ def test_wall_time_in_a_query_counts_as_a_read_of_the_time():
 @pytest.mark.parametrize(
     ("when", "at_ns", "clock"),
     [
-        (timedelta(days=90_000, microseconds=1), (90_000 * 86_400 + 1) * SECOND_NS + 1000, "cluster"),
-        (timedelta(seconds=-5), -4 * SECOND_NS, "cluster"),
+        (timedelta(days=90_000, microseconds=1), (90_000 * 86_400 + 1) * SECOND_NS + 1000, "data"),
+        (timedelta(seconds=-5), -4 * SECOND_NS, "data"),
         (START + timedelta(seconds=9, microseconds=1), WALL_START_NS + 9 * SECOND_NS + 1000, "wall"),
         (datetime(2023, 11, 15, 0, 13, 29, tzinfo=timezone(timedelta(hours=2))), WALL_START_NS + 9 * SECOND_NS, "wall"),
         (datetime(1969, 1, 1, tzinfo=UTC), -365 * 86_400 * SECOND_NS, "wall"),
@@ -87,7 +87,7 @@ def test_a_typed_time_sets_the_same_timer_as_its_nanoseconds(when, at_ns, clock)
         harness, answer = played(lambda context: context.schedule(*arguments, **named))
         assert answer == "None"
         assert (NAME, "k") in harness.machine.system.timer_places
-        return dict(harness.machine.system.timers), dict(harness.machine.system.wall_timers)
+        return harness.machine.system.timer_places[NAME, "k"], dict(harness.machine.system.timers_on(clock))
 
     expected = timers(key="k", at_ns=at_ns, command=APPEND, clock=clock)
     assert timers("k", when, APPEND) == timers("k", when, APPEND, clock=clock) == expected
