@@ -390,19 +390,23 @@ class EngineTenure(SignalState):
         # if the block began in another thread or task.
         for block in reversed((*self._blocks, *blocks_here())):
             if block in self._blocks:
-                block.has_ended = True
+                is_lost = self.hold_state in (HoldState.LOST, HoldState.HANDOVER)
+                block.end(is_lost=is_lost and not isinstance(block, StoppableRun))  # a run has an ordinary block too
                 if (work := self._blocks.pop(block, None)) is not None:
                     work.ended()
                 return block.was_disrupted
         return False
 
-    def binds(self, caller: CallerCore, change: HoldChange | None) -> bool:
+    def binds(self, caller: CallerCore, change: HoldChange | None, *, is_orphan: bool) -> bool:
         """Return whether ``caller`` must refuse a call from this hold's ``with`` blocks (SAFETY 81).
 
         ``change`` is what the call may do to holds. A forked child that starts the cluster object again is not bound.
+        ``is_orphan`` means that the call comes from a task whose block has ended without this hold.
         """
+        # The release after a handover does not free such a task, but the handover lasts while any block is running.
+        is_refused = self.refuses_calls or (is_orphan and not self._blocks)
         is_same_object = caller is self._caller or (caller.lineage is self._caller.lineage and self.is_own)
-        return is_same_object and self.refuses_calls and not (change is not None and change.is_safe_without(self))
+        return is_same_object and is_refused and not (change is not None and change.is_safe_without(self))
 
     def is_in_batch_with(self, other: EngineTenure) -> bool:
         return self.kind == other.kind == "claim" and self.source == other.source

@@ -158,7 +158,8 @@ class Tenure(Protocol):
         """Record that the caller has entered a ``with`` block that is not cancelled if this hold is lost.
 
         From the loss until the end of the block, every call from the block to the cluster raises ``error()``, by
-        default ``LockLost`` (SAFETY 81). With ``delays_close``, closing the cluster object waits for the block.
+        default ``LockLost`` (SAFETY 81). So do the calls of the tasks that it has started, even after its end. With
+        ``delays_close``, closing the cluster object waits for the block.
 
         With ``ends_waits``, the block's current and later waits for locks, queues, watches and the like also raise that
         error. This applies to all cluster objects, and even during a handover. The result is for tauraft's own use.

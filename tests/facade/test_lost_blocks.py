@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager, suppress
+import asyncio
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from contextvars import Context, copy_context
 from functools import partial
 from unittest.mock import Mock
 from weakref import WeakSet
@@ -12,6 +14,7 @@ import pytest
 
 from tauraft import errors
 from tauraft.commands import Ack, Put
+from tauraft.engine import running_blocks
 from tauraft.handle import LossGuard, despite_lost_holds
 from tauraft.testing import SimulatedCluster
 from tauraft_plugins.fencing.fsm import HOLDERS
@@ -246,3 +249,129 @@ def test_a_block_that_outlasts_despite_lost_holds_is_refused_after_its_loss(host
             hold = stack.enter_context(cluster.lock("x"))
         break_lock(host, cluster)
         assert_is_refused(cluster, hold)
+
+
+@asynccontextmanager
+async def async_claim(cluster):
+    await cluster.queue("q").put(b"")
+    async with cluster.queue("q").claim() as job:
+        yield job
+
+
+async def lose_session(host, cluster, hold):
+    end_session(host, cluster)
+
+
+async def resign(host, cluster, term):
+    await Context().run(asyncio.create_task, term.resign())
+
+
+ASYNC_CASES = {
+    "lock": (lambda c: c.lock("x"), lose_session),
+    "leadership": (lambda c: c.leadership("e"), lose_session),
+    "claim": (async_claim, lose_session),
+    "handover": (lambda c: c.leadership("e"), resign),
+}
+
+
+@pytest.mark.parametrize("case", ASYNC_CASES)
+@pytest.mark.backend("asyncio")
+async def test_the_tasks_of_a_lost_block_stay_refused_after_its_end(host, case):
+    enter, lose = ASYNC_CASES[case]
+    has_ended = asyncio.Event()
+
+    async def write():
+        await has_ended.wait()
+        with pytest.raises((errors.LockLost, errors.StaleClaim), match="This task was started in the block"):
+            await asyncio.gather(cluster.kv.put("orphan", b""))
+        with despite_lost_holds():
+            await cluster.kv.put("deliberate", b"")
+
+    async with awaited(host) as cluster:
+        with pytest.raises((errors.LockLost, errors.StaleClaim)):
+            async with enter(cluster) as hold:
+                orphan = asyncio.create_task(write())
+                await lose(host, cluster, hold)
+                await hold.lost.wait(5)
+        has_ended.set()
+        await orphan
+        await asyncio.gather(cluster.kv.put("later task", b""))
+        assert list(await cluster.kv.keys()) == ["deliberate", "later task"]
+
+
+def test_a_task_of_an_expired_lock_cannot_overwrite_the_next_holders_value():
+    with SimulatedCluster(replicas=1) as simulated:
+        old, new = simulated.client(), simulated.client()
+        with pytest.raises(errors.LockLost), old.lock("x", ttl=1, renew=False):
+            task = copy_context()
+            simulated.advance(2)
+        with new.lock("x"):
+            new.kv.put("k", b"new")
+            with pytest.raises(errors.LockLost):
+                task.run(old.kv.put, "k", b"old")
+            assert old.kv.get("k").value == b"new"
+
+
+def test_the_tasks_of_a_block_that_kept_its_hold_are_free_after_its_end(host, cluster):
+    with cluster.lock("x"):
+        task = copy_context()
+    assert task.run(cluster.kv.put, "k", b"")
+
+
+def test_a_lost_block_that_ends_in_another_context_frees_the_context_that_began_it(host, cluster):
+    stack = ExitStack()
+    stack.enter_context(cluster.lock("x"))
+    break_lock(host, cluster)
+    with pytest.raises(errors.LockLost):
+        copy_context().run(stack.close)
+    assert cluster.kv.put("k", b"")
+
+
+@contextmanager
+def stacked(cluster):
+    with ExitStack() as stack:
+        yield stack.enter_context(cluster.lock("x"))
+
+
+@pytest.mark.parametrize("enter", [lambda c: c.lock("x"), stacked], ids=["directly", "through wrappers"])
+def test_a_generator_is_refused_in_whichever_context_it_is_resumed(host, cluster, enter):
+    def dependency():
+        with enter(cluster) as hold:
+            yield hold
+            with despite_lost_holds():
+                cluster.kv.put("deliberate", b"")
+            assert_is_refused(cluster, hold)
+            yield hold
+
+    with closing(dependency()) as steps:
+        hold = Context().run(next, steps)
+        break_lock(host, cluster)
+        assert hold.lost.wait(5) and cluster.kv.put("bystander", b"")
+        Context().run(next, steps)
+    assert list(cluster.kv.keys()) == ["bystander", "deliberate"]
+    assert all(
+        block.tenure is not hold._tenure for blocks in running_blocks._in_generators.values() for block in blocks
+    )
+
+
+@on_both_backends
+async def test_an_async_generator_is_refused_in_another_task(host):
+    async def stream():
+        await cluster.queue("q").put(b"")
+        async with cluster.queue("q").claim() as job:
+            yield job
+            await cluster.kv.put("k", b"")
+
+    async with awaited(host) as cluster:
+        steps, lost = stream(), cluster.session.lost
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(advance, steps)
+        end_session(host, cluster)
+        assert await lost.wait(5)
+        with pytest.raises(errors.StaleClaim):
+            await anext(steps)
+        assert await cluster.kv.get("k") is None
+
+
+async def advance(steps):
+    await anext(steps)

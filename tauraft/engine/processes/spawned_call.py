@@ -170,5 +170,5 @@ class _UntilStopped:
     flag: function_call.StopFlag
     kind = "job"
 
-    def binds(self, caller: object, change: object) -> bool:
+    def binds(self, caller: object, change: object, *, is_orphan: bool) -> bool:
         return self.flag.is_due()
