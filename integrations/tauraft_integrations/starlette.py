@@ -34,6 +34,9 @@ def lifespan(
     unstarted cluster object. Pass an object if you declare jobs with ``@cluster.cron``. ``inside`` is an optional
     lifespan of your own, which is entered after the cluster has started.
 
+    If the node fails, or ``inside`` ends early because of a lost hold or a failed task, the process logs the cause and
+    sends itself SIGTERM, so that the server exits and can be restarted. Under a test client, it does not.
+
     This process takes cron runs only after the startup of ``inside``. Before its shutdown, runs and claimed queue items
     get ``shutdown_timeout`` to finish, and no new ones begin. Under gunicorn, the shutdown begins after at most 15 s,
     and they get the remaining time after it. These rules let ``inside`` wait for work of its own:
@@ -55,12 +58,8 @@ def lifespan(
                 "tauraft.AsyncCluster, a tauraft.AsyncClient or a tauraft:// address"
             )
         made = cast("tauraft.AsyncCluster", cluster if address is None else address.make_async())
-        if inside is None:
-            async with made:
-                yield {STATE: made}
-        else:
-            async with made._around(lambda: inside(app)) as state:
-                yield {**(state or {}), STATE: made}
+        async with made._around(None if inside is None else lambda: inside(app)) as state:
+            yield {**(state or {}), STATE: made}
 
     return run
 

@@ -274,13 +274,14 @@ class AsyncPrimitives(AsyncWith):
         if is_told_to_end:
             raise SystemExit(0)
 
-    def _around(self: Any, application: Callable[[], Any]) -> Any:
+    def _around(self: Any, application: Callable[[], Any] | None) -> Any:
         """Return a context manager that runs this object around ``application()``. Only Starlette's lifespan uses it."""
         from tauraft.facade.lifespan import around
         from tauraft_primitives.cron.handle import AsyncCron
 
         # Otherwise the startup's first job would start cron, and a failure of that declaration would be final.
-        self.background(AsyncCron)
+        if application is not None:
+            self.background(AsyncCron)
         return around(self, application)
 
     # ---- building blocks for handles ----

@@ -1,4 +1,4 @@
-"""Runs the shop of docs/integrations/starlette.md under uvicorn, and tests that it recovers or shows its failure."""
+"""Runs the shop of docs/integrations/starlette.md under uvicorn, and tests that it recovers or exits."""
 
 from __future__ import annotations
 
@@ -26,8 +26,6 @@ pytestmark = pytest.mark.slow
 
 SHOP = recipe_text("integrations/starlette.md", "async def poll_supplier")
 ALIVE = (200, "alive")
-CLOSED = (503, {"error": "already-closed", "outcome": "not-applied"})
-STOPPED = (503, {"error": "shutdown", "outcome": "not-applied"})
 
 
 @pytest.fixture(autouse=True)
@@ -37,8 +35,13 @@ def _shared_state_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 class Shop:
-    def __init__(self, log: Path) -> None:
+    def __init__(self, server: subprocess.Popen[Any], log: Path) -> None:
+        self._server = server
         self._log = log
+
+    def exits_because(self, cause: str) -> None:
+        self._server.wait(DEADLINE_S)
+        assert f"stopping this server so that it can be restarted, because {cause}" in self.log()
 
     def log(self) -> str:
         return self._log.read_text()
@@ -61,7 +64,7 @@ def serving(directory: Path, source: str, **variables: str) -> Iterator[Shop]:
     (directory / "shop.py").write_text(source + "logging.basicConfig(level=logging.INFO)\n")
     command = [sys.executable, "-m", "uvicorn", "shop:app", "--host", "127.0.0.1", "--port", "0"]
     with running(directory, *command, TAURAFT_DATA_DIR=str(directory / "data"), **variables) as server:
-        yield Shop(directory / "log")
+        yield Shop(server, directory / "log")
         server.terminate()
         assert server.wait(DEADLINE_S) in (0, -signal.SIGTERM)
 
@@ -85,7 +88,7 @@ def test_the_shop_stays_alive_without_a_quorum_and_works_again_afterwards(tmp_pa
         assert shop.ask("/livez") == ALIVE
 
 
-def test_without_the_retry_a_lost_leadership_fails_the_liveness_route(tmp_path: Path) -> None:
+def test_without_the_retry_a_lost_leadership_stops_the_server(tmp_path: Path) -> None:
     source = SHOP.replace('logging.exception("polling has stopped; campaigning again")', "raise")
     with serving(tmp_path, source, TAURAFT_EXPECT="1") as shop:
         shop.wait_for("polling the supplier")
@@ -94,16 +97,15 @@ def test_without_the_retry_a_lost_leadership_fails_the_liveness_route(tmp_path: 
             session = client.election("supplier").leader().owner.session
         command = ["-n", "/raft/shop", "--data-dir", tmp_path / "data", "session", "end", str(session)]
         subprocess.run([sys.executable, "-m", "tauraft", *command], check=True, timeout=DEADLINE_S)
-        wait_until(lambda: shop.ask("/livez") == CLOSED, "the route fails")
-        assert shop.ask("/orders?email=ada", "POST") == CLOSED
+        shop.exits_because("its lifespan has failed")
 
 
-def test_a_failed_node_fails_the_liveness_route(tmp_path: Path) -> None:
+def test_a_failed_node_stops_the_server(tmp_path: Path) -> None:
     with serving(tmp_path, SHOP, TAURAFT_EXPECT="1") as shop:
         shop.wait_for("polling the supplier")
         assert shop.ask("/livez") == ALIVE
         shutil.rmtree((tmp_path / "data").rename(tmp_path / "deleted"))
-        wait_until(lambda: shop.ask("/livez") == STOPPED, "the route fails")
+        shop.exits_because("the cluster object has stopped")
 
 
 def test_the_shop_answers_an_invalid_argument_with_400(monkeypatch: pytest.MonkeyPatch) -> None:
