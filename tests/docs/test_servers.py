@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import http.client
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -20,7 +19,6 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.nodes import free_port
-from tests.docs.pages import DOCS
 from tests.docs.recipes import recipe_text
 from tests.polling import wait_until
 
@@ -49,7 +47,7 @@ from starlette.routing import Route
 app = Starlette(routes=[Route("/", lambda request: PlainTextResponse("up"))], lifespan=globals().get("running"))
 """
 SLOW_JOB = """
-import asyncio, signal, tauraft
+import asyncio, tauraft
 from pathlib import Path
 from tauraft_integrations.starlette import lifespan
 
@@ -240,19 +238,13 @@ def test_a_launcher_without_a_reloader_keeps_its_jobs_after_an_edit(server: Serv
     assert WARNING not in server.read("log")
 
 
-@pytest.mark.parametrize("has_handler", [True, False])
-def test_hypercorn_lets_a_run_finish_only_with_the_signal_handler_of_the_page(
-    server: Server, has_handler: bool
-) -> None:
-    (line,) = re.findall(r"`(signal\.signal\(.*?)`", (DOCS / "integrations/where-it-runs.md").read_text("utf-8"))
-    server.start(
-        SLOW_JOB + ASGI + (line if has_handler else ""), "-m hypercorn --workers 2 --bind 127.0.0.1:PORT reports:app"
-    )
+def test_hypercorn_lets_a_run_finish_after_its_first_worker_has_exited(server: Server) -> None:
+    server.start(SLOW_JOB + ASGI, "-m hypercorn --workers 2 --bind 127.0.0.1:PORT reports:app")
     wait_until((server.folder / "began").exists, "the job has begun", timeout_s=TIMEOUT_S)
     assert server.process is not None
     server.process.terminate()
     server.process.wait(TIMEOUT_S)
-    assert (server.folder / "ended").exists() == has_handler
+    assert (server.folder / "ended").exists()
 
 
 def test_a_streamlit_page_can_run_again_and_then_runs_its_edited_job(server: Server) -> None:
