@@ -243,6 +243,14 @@ def test_a_resized_pool_outlasts_the_idle_ones_from_level_7_on(
     assert len(replica.fsm(Semaphores).pools) == 2
 
 
+def test_the_handle_that_raised_a_size_does_not_end_that_resize() -> None:
+    with MemoryCluster() as cluster:
+        resizer = cluster.semaphore("x", 1)
+        resizer.resize(3)
+        with resizer.acquire(count=2):
+            assert cluster.semaphore("x", 1).try_acquire() is not None
+
+
 def test_a_higher_size_than_a_resize_allows_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     with MemoryCluster() as cluster:
         cluster.semaphore("x", 4).resize(2)
