@@ -262,6 +262,19 @@ def test_several_consumers_get_each_item_once(cluster: Primitives, host: Machine
     assert cluster.queue("q").len() == 0
 
 
+@pytest.mark.parametrize(("uses_blocks", "attempts"), [(True, [1, 0, 0]), (False, [1, 1, 1])])
+def test_closing_costs_a_batch_only_the_attempts_that_may_have_begun(
+    cluster: Primitives, host: MachineHost, uses_blocks: bool, attempts: list[int]
+) -> None:
+    queue = cluster.queue("q")
+    ids = [one.id for one in queue.put_many(["a", "b", "c"])]
+    with contextlib.suppress(KeyboardInterrupt), blocking(host) as worker:
+        for job in worker.queue("q").claim_many(3):
+            with job if uses_blocks else contextlib.nullcontext():
+                raise KeyboardInterrupt
+    assert [(item.state, item.attempts) for item in map(queue.get, ids) if item] == [("ready", n) for n in attempts]
+
+
 def test_closing_returns_what_was_claimed_at_once(cluster: Primitives, host: MachineHost) -> None:
     cluster.queue("q").put(b"x")
     other = blocking(host).start()
