@@ -118,6 +118,7 @@ class SimulatedClock:
     def __init__(self, rate: float = 1.0) -> None:
         self.rate = rate
         self.wall_offset_s = 0.0  # the error of its wall clock
+        self._slept_ns = 0
         self.busy_until_s = 0.0  # see ``spend``
         self._started_s = 0.0
         self._world_s = trio.lowlevel.current_clock().current_time  # cached: a run calls it about 30,000 times
@@ -125,6 +126,11 @@ class SimulatedClock:
     def start_anew(self) -> None:
         """Simulate a reboot: the monotonic clock restarts from zero, and the wall clock continues."""
         self._started_s = self._world_s()
+
+    def suspend(self, duration_s: float) -> None:
+        """Simulate a sleep of the machine, which its boot clock and its wall clock count, but not its monotonic clock."""
+        self._slept_ns += int(duration_s * SECOND_NS)
+        self.wall_offset_s += duration_s
 
     def spend(self, duration_s: float) -> None:
         """Simulate a blocking call that takes time.
@@ -141,7 +147,7 @@ class SimulatedClock:
         return int((now_s - self._started_s) * self.rate * SECOND_NS)
 
     def boottime_ns(self) -> int:
-        return self.monotonic_ns()
+        return self.monotonic_ns() + self._slept_ns
 
     def wall_ns(self) -> int:
         now_s = max(self._world_s(), self.busy_until_s)

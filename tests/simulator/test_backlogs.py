@@ -14,7 +14,7 @@ from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import Resume, Suspend
 from tauraft.server.administration import report
-from tauraft.server.replica.proposing import proposer
+from tauraft.server.replica.proposing import pacing
 from tauraft.server.state_machine import AT_ONCE, TOO_MANY_TIMERS, levels
 from tauraft.simulator.clock import SimulatedClock
 from tauraft.simulator.world import SimulatedClient, World, run_world
@@ -79,7 +79,7 @@ Crowd, Bystander = make_plugin("acme.crowd"), make_plugin("acme.bystander")
 
 @pytest.fixture(autouse=True)
 def _small_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proposer, "MOST_AT_ONCE", AT_ONCE)
+    monkeypatch.setattr(pacing, "MOST_AT_ONCE", AT_ONCE)
 
 
 @pytest.fixture(autouse=True)
@@ -160,7 +160,7 @@ def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
         assert 0 < len(machine_of(world)._fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
         assert not suspended(world)
 
-    play(story)
+    play(story, levels.CATCHES_UP)
 
 
 @pytest.mark.slow
@@ -175,6 +175,19 @@ def test_a_plugin_that_replays_a_gap_is_suspended_only_if_the_present_does_not_s
         await trio.sleep(10)
         assert suspended(world) == {Crowd.fsm_name}
 
+    play(story, levels.CATCHES_UP)
+
+
+@pytest.mark.slow
+def test_a_plugin_that_gains_on_the_clock_is_never_suspended() -> None:
+    async def story(world: World, client: SimulatedClient) -> None:
+        await client.submit(Crowd.meter(2 * AT_ONCE, world.nodes[0].clock.wall_ns() + 60 * SECOND_NS))
+        world.nodes[0].slow_disk(lambda: SYNC_S)
+        await gaps.step(world, 1_000 * gaps.HOUR_S)
+        await call_for(client, Bystander, 25)
+        assert Crowd.fsm_name in machine_of(world).system.passes
+        assert not suspended(world)
+
     play(story)
 
 
@@ -185,7 +198,7 @@ async def overload_cron(world: World, client: SimulatedClient, count: int) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [levels.CATCHES_UP - 1, levels.NEWEST])
+@pytest.mark.parametrize("level", [levels.CATCHES_UP - 1, levels.CATCHES_UP, levels.NEWEST])
 def test_a_bundled_plugin_that_is_behind_is_not_suspended(level: int, caplog: pytest.LogCaptureFixture) -> None:
     async def story(world: World, client: SimulatedClient) -> None:
         await overload_cron(world, client, 12 * AT_ONCE)
@@ -194,7 +207,7 @@ def test_a_bundled_plugin_that_is_behind_is_not_suspended(level: int, caplog: py
                 await client.submit(cron.Delete("absent"))
             await trio.sleep(1)
         behind_s = (world.nodes[0].clock.wall_ns() - machine_of(world).present_ns) / SECOND_NS
-        assert (behind_s < 12) == (level == levels.NEWEST)
+        assert (behind_s < 12) == (level >= levels.CATCHES_UP)
         assert not suspended(world)
 
     play(story, level)

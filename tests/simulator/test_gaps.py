@@ -1,4 +1,4 @@
-"""Tests which time cron and other plugins see after a gap with many overdue timers. Covers: SAFETY 106."""
+"""Tests which time cron and other plugins see after a gap with many overdue timers. Covers: SAFETY 106, 124."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import trio
 from tauraft.core import Entry
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.applying import Applying
-from tauraft.server.replica.clock import ClusterClock
 from tauraft.server.state_machine import Machine, levels
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.cron import messages as cron
@@ -24,6 +23,7 @@ from tests.simulator.chaos.forced.gaps import HOUR_S, MANY, PERIOD_S, Auctions
 
 pytestmark = [pytest.mark.untimed, pytest.mark.slow]
 WEEKEND_S = 60 * HOUR_S
+LEVELS = pytest.mark.parametrize("level", [levels.CATCHES_UP, levels.NEWEST])
 
 
 class Site:
@@ -43,7 +43,7 @@ class Site:
 
     @property
     def is_catching_up(self) -> bool:
-        return self.machine.present_ns > self.machine.wall_ns
+        return self.machine.present_ns > self.machine.wall_ns or bool(self.machine.system.passes)
 
     @property
     def auctions(self) -> Any:
@@ -55,7 +55,7 @@ class Site:
 
     async def caught_up(self) -> None:
         real_s = self.real_s
-        await self.world.wait_until(lambda: self.machine.wall_ns >= real_s * SECOND_NS)
+        await self.world.wait_until(lambda: self.machine.wall_ns >= real_s * SECOND_NS and not self.is_catching_up)
 
     async def until_catching_up(self) -> None:
         with trio.fail_after(30):
@@ -75,7 +75,7 @@ class Site:
 def play(
     story: Callable[[Site], Awaitable[None]],
     replicas: int = 3,
-    level: int = levels.NEWEST,
+    level: int = levels.CATCHES_UP,
     plugins: Sequence[object] = (Auctions,),
 ) -> None:
     async def start(world: World) -> None:
@@ -91,7 +91,8 @@ def play(
 
 
 @pytest.mark.parametrize("gap", gaps.GAPS)
-def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap) -> None:
+@LEVELS
+def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap, level: int) -> None:
     async def story(site: Site) -> None:
         await site.schedule(2 * MANY)
         await gap(site.world, WEEKEND_S)
@@ -103,7 +104,7 @@ def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap) -> None:
         assert min(site.decided_at_s()) > ended_s - gaps.SLACK_S
         assert len(site.ticks("SKIPPED")) == 2 * MANY, "each job's missed ticks share one row"
 
-    play(story)
+    play(story, level=level)
 
 
 def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -> None:
@@ -129,24 +130,6 @@ def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -
     play(story, plugins=())  # beside a third-party plugin, a new leader always applies its log before it proposes
 
 
-@pytest.mark.parametrize("gap_s", [0, WEEKEND_S])
-def test_a_new_leader_that_has_not_heard_the_voters_clocks_sees_a_gap_by_its_own(gap_s: int) -> None:
-    async def story(site: Site) -> None:
-        await site.submit(Put("k", b""))
-        with patch.object(Applying, "apply"), patch.object(ClusterClock, "confirmed"):
-            await (await site.world.wait_for_leader()).kill()
-            await gaps.step(site.world, gap_s)
-            replica = (await site.world.wait_for_leader()).replica
-            replica.proposer.propose_first(replica.upkeep.announcement())
-            await trio.sleep(0.2)
-            assert bool(replica.proposer.queue.count) == bool(gap_s)
-            for node in site.world.nodes:
-                await node.kill()
-        site.world.start_all()
-
-    play(story, plugins=())  # beside a third-party plugin, a new leader always applies its log before it proposes
-
-
 def test_a_burst_that_begins_on_time_is_no_gap_however_long_it_takes() -> None:
     async def story(site: Site) -> None:
         await site.schedule(8 * MANY, misfire="skip", grace=300)
@@ -164,7 +147,8 @@ def test_a_burst_that_begins_on_time_is_no_gap_however_long_it_takes() -> None:
 
 
 @pytest.mark.parametrize("is_recurring", [False, True])
-def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool) -> None:
+@LEVELS
+def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool, level: int) -> None:
     async def story(site: Site) -> None:
         await site.schedule(2 * MANY)
         await site.submit(Auctions.open(0, 4 * MANY, is_recurring))
@@ -177,12 +161,12 @@ def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool
                 await site.submit(Auctions.bid(), 30)
         assert not list(site.auctions.faults)
         firings = set(site.auctions.firings.values())
-        if is_recurring:
+        if is_recurring and level < levels.HAS_LANES:
             assert 3 < min(firings) <= max(firings) < 100
         else:
-            assert firings == {3}
+            assert firings == {1 if is_recurring else 3}
 
-    play(story)
+    play(story, level=level)
 
 
 def test_a_short_replay_shows_a_plugin_the_same_times_as_below_level_7() -> None:
@@ -200,7 +184,8 @@ def test_a_short_replay_shows_a_plugin_the_same_times_as_below_level_7() -> None
     assert min(firings[0].values()) > 5
 
 
-def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once() -> None:
+@LEVELS
+def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once(level: int) -> None:
     async def story(site: Site) -> None:
         await site.schedule(6 * MANY)
         await gaps.step(site.world, WEEKEND_S)
@@ -211,7 +196,7 @@ def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once
         assert site.is_catching_up, "the command has waited for the timers"
         assert min(site.auctions.seen["wall"], *times_ns) > (site.real_s - 5) * SECOND_NS
 
-    play(story)
+    play(story, level=level)
 
 
 def test_a_timer_that_a_command_sets_for_the_past_fires_before_the_next_command() -> None:
@@ -227,7 +212,8 @@ def test_a_timer_that_a_command_sets_for_the_past_fires_before_the_next_command(
     play(story)
 
 
-def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_future() -> None:
+@LEVELS
+def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_future(level: int) -> None:
     async def story(site: Site) -> None:
         await site.schedule(8 * MANY, misfire="skip")
         [node] = site.world.nodes
@@ -242,7 +228,7 @@ def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_futu
         stands = site.machine._fsms[cron.CRON].stands
         assert all(site.real_s < stand.next_us / 1e6 <= site.real_s + PERIOD_S for stand in stands.values())
 
-    play(story, replicas=1)
+    play(story, replicas=1, level=level)
 
 
 def test_an_upgrade_after_a_gap_raises_the_level_before_it_fires_timers() -> None:

@@ -41,7 +41,7 @@ class Shop(FSM, name=NAME):
 
     @applies
     def add_later(self, context: Context, key: int, seconds: float) -> None:
-        context.schedule(str(key), timedelta(seconds=seconds), Shop.add(key, 1))
+        context.schedule(str(key), timedelta(seconds=seconds), Shop.add(key, 1), clock="cluster")
 
     @applies
     def new_code(self, context: Context) -> str:

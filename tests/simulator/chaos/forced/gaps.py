@@ -21,7 +21,7 @@ from tauraft.facade.cluster import AsyncClient
 from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.clock import WALL_BOUND_NS
-from tauraft.server.replica.proposing import proposer
+from tauraft.server.replica.proposing import pacing
 from tauraft.server.state_machine import AT_ONCE
 from tauraft.simulator.world import World
 from tauraft_primitives.cron.handle import AsyncTick
@@ -208,7 +208,7 @@ def slow_entries(world: World) -> Iterator[None]:
     """Let timers fire so slowly that a replay lasts for many seconds."""
     for node in world.nodes:
         node.slow_disk(lambda: 0.04)
-    with patch.object(proposer, "MOST_AT_ONCE", AT_ONCE):
+    with patch.object(pacing, "MOST_AT_ONCE", AT_ONCE):
         yield
     for node in world.nodes:
         node.slow_disk(None)
@@ -259,7 +259,7 @@ async def overload_cron_beside_a_plugin(stage: Stage) -> None:
             await cluster.schedules.put(name, "@every 1s", function="undeclared", start=_soon(stage.world))
         for one, other in permutations(stage.world.nodes, 2):
             stage.world.network.link(one.peer_id, other.peer_id).delay_s = 0.25, 0.25
-        with patch.object(proposer, "MOST_AT_ONCE", AT_ONCE):
+        with patch.object(pacing, "MOST_AT_ONCE", AT_ONCE):
             for _ in range(20):
                 await trio.sleep(1)
                 check_plugins(stage)
