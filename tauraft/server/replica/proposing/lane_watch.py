@@ -55,7 +55,9 @@ class LaneWatch:
                 continue
             progress.order, lag_ns = machine.timers.order, wall_ns - first.wall_ns
             is_few = lag_ns <= MAX_LAG_OF_FEW_NS and machine.timers.count_of(name) <= AT_ONCE
-            if progress.least_lag_ns is None or lag_ns < progress.least_lag_ns or is_few:
+            # A small lag is only the length of a round, which varies by chance.
+            noise_ns = 0 if lag_ns > GAP_NS else (monotonic_ns - progress.gained_at_ns) // 10
+            if progress.least_lag_ns is None or lag_ns < progress.least_lag_ns - noise_ns or is_few:
                 progress.least_lag_ns, progress.gained_at_ns, progress.is_throttled = lag_ns, monotonic_ns, False
             elif not progress.is_throttled:
                 if monotonic_ns - progress.gained_at_ns >= CLOSES_AFTER_NS:
