@@ -84,7 +84,7 @@ def begin_use(held: Held, ties: Ties | None = None) -> Use | None:
 
 
 def use_here(held: Held, use: Use | None) -> Use | None:
-    """Return the use for a block of ``held``, which another task or thread may have acquired."""
+    """Return the caller's use of ``held``. ``use`` is its use so far, if any, which may be another task's or thread's."""
     if use is None or use.scope == scope_here():
         return use or begin_use(held)
     use.is_closed = True
