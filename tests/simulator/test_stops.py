@@ -56,7 +56,6 @@ async def stop_and_lose_the_first_leader(world: World, length_s: float) -> None:
         leader = await world.wait_for_leader()
         await trio.sleep(1)  # the others hear its time, which lacks the stop
         await leader.kill()
-    leader.start()
 
 
 async def suspend_and_lose_the_leader(world: World, length_s: float) -> None:
@@ -65,7 +64,6 @@ async def suspend_and_lose_the_leader(world: World, length_s: float) -> None:
         await trio.sleep(1)
         leader = await world.wait_for_leader()
         await leader.kill()
-    leader.start()
 
 
 def play(story, replicas):
