@@ -109,6 +109,7 @@ def test_an_oversized_batch_is_refused_before_it_is_copied() -> None:
     puts = [Put("k", body)] * 100
     with MemoryCluster() as cluster:
         sends = (
+            lambda: cluster.queue("q").put_many([body] * 100),
             lambda: cluster.transaction(*puts),
             lambda: cluster.kv.transaction(otherwise=puts),
         )
