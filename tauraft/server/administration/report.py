@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
+from collections.abc import Iterable
 from typing import Any, Final
 
 from tauraft.core import Member, Role
@@ -29,6 +30,7 @@ from tauraft.server.replica import (
 from tauraft.server.state_machine import (
     ABANDONED,
     Migration,
+    TimerRow,
     Trial,
     TrialState,
     judge,
@@ -108,16 +110,26 @@ def may_edit_plugins(replica: Replica) -> bool:
 
 
 def _of_kept_timers(replica: Replica) -> list[str]:
-    """Return a warning for each command whose timers wait for a leader that can read them (SAFETY 118)."""
-    counts, keys = Counter[str](), dict[str, str]()
-    for timer in replica.machine.kept_timers:
-        counts[command := "/".join(names_of(timer.payload))] += 1
-        keys.setdefault(command, timer.key)
+    """Return a warning for each command whose timers wait for a deployment (SAFETY 118 and 125)."""
+    kept = replica.machine.kept_timers
     return [
         f"the leader's release cannot read {command}, so {count:,} overdue timer(s) with that command are kept, such as "
-        f"{keys[command]!r:.100}. They fire once a release that has the method and its parameters is deployed"
-        for command, count in counts.items()
+        f"{key!r:.100}. They fire once a release that has the method and its parameters is deployed"
+        for command, count, key in _by_command(kept.unreadable())
+    ] + [
+        f"the handler of {command} failed for {count:,} timer(s), such as {key!r:.100}; see the log of the member that "
+        "was leading. They are kept, and fire again after the next deployment"
+        for command, count, key in _by_command(kept.failed())
     ]
+
+
+def _by_command(timers: Iterable[TimerRow]) -> list[tuple[str, int, str]]:
+    """Return each command of these timers, with their number and the key of the first."""
+    counts, keys = Counter[str](), dict[str, str]()
+    for timer in timers:
+        counts[command := "/".join(names_of(timer.payload))] += 1
+        keys.setdefault(command, timer.key)
+    return [(command, count, keys[command]) for command, count in counts.items()]
 
 
 def backup_age_s(replica: Replica) -> float | None:

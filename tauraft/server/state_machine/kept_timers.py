@@ -1,8 +1,8 @@
-"""Keeps a due timer whose command only another release of its plugin can read, until such a release leads (SAFETY 118).
+"""Keeps a due timer that this release of its plugin cannot read (SAFETY 118), or whose handler has failed (SAFETY 125).
 
 A kept timer stays in the table of timers, so its plugin can still cancel or replace it. Its deadline is moved to a range
-just before the end of time. The command ``RetryTimers`` makes those timers due that the leader can read. It also
-makes the ``@withdraws`` and ``@session_ended`` calls that were kept for the same reason (``notifications``).
+just before the end of time. The command ``RetryTimers`` makes those due that the leader can read and has not tried. It
+also makes the ``@withdraws`` and ``@session_ended`` calls that were kept for the same reason (``notifications``).
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from itertools import islice
 from typing import Final
 
 from tauraft import errors
-from tauraft.errors import InvalidCommand
+from tauraft.errors import CommandFailed, InvalidCommand, PluginSuspended
 from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.tables.kept import needs_other_code
 from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import Runner
-from tauraft.server.state_machine.tables import TimerRow
+from tauraft.server.state_machine.tables import ActiveVersion, TimerRow
 from tauraft.server.state_machine.timers import END
 from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
 from tauraft.util.logs import get_logger
 
 KEPT_NS: Final = END - (1 << 32)  # This leaves space for ``Timers.schedule`` to spread equal deadlines.
+FAILED_NS: Final = END - (1 << 31)  # from here on, the timers were kept because their handlers failed
 MAX_RETRIED: Final = 5_000  # by one command
 _log: Final = get_logger("tauraft.plugins")
 
@@ -34,11 +35,18 @@ class KeptTimers:
 
     def __init__(self, runner: Runner, notifications: Notifications) -> None:
         self._runner, self._system, self._notifications = runner, runner.system, notifications
-        self._refused: set[TimerRow] = set()  # the kept timers whose handlers this process has tried in vain
+        self._in_vain: set[tuple[str, str]] = set()  # see ``_tried``
+        self._versions: tuple[ActiveVersion, ...] = ()
         self._logged: set[tuple[str, str]] = set()  # the commands for which a kept timer has been logged
 
     def __iter__(self) -> Iterator[TimerRow]:
         return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (END, 0)))
+
+    def unreadable(self) -> Iterator[TimerRow]:
+        return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (FAILED_NS, 0)))
+
+    def failed(self) -> Iterator[TimerRow]:
+        return (timer for _, timer in self._system.timers.range((FAILED_NS, 0), (END, 0)))
 
     def keep_if_unreadable(self, timer: TimerRow) -> bool:
         """Keep a timer that has just become due if it needs other code, and return whether it does."""
@@ -57,14 +65,27 @@ class KeptTimers:
                 )
         return True
 
-    def keep_if_row_is_unreadable(self, timer: TimerRow, error: bytes) -> None:
-        """Keep a timer whose handler has failed with ``error``, if another release may not fail (SAFETY 115)."""
-        if is_editable(timer.fsm, self._runner.level) and needs_other_code(errors.decode(error)):
-            self._refused.add(timer)
-            self._schedule(timer, KEPT_NS)
+    def keep_if_failed(self, timer: TimerRow, encoded_error: bytes) -> bool:
+        """Keep a timer whose handler has raised, unless it has refused on purpose. Return whether it is kept."""
+        if not is_editable(timer.fsm, self._runner.level):
+            return False
+        error = errors.decode(encoded_error)
+        is_unreadable = needs_other_code(error)  # SAFETY 115
+        if not is_unreadable and not isinstance(error, (CommandFailed, PluginSuspended)):
+            return False
+        self._tried().add((timer.fsm, timer.key))
+        self._schedule(timer, KEPT_NS if is_unreadable else FAILED_NS)
+        return True
 
     def readable(self) -> Iterator[TimerRow]:
-        return (timer for timer in self if timer not in self._refused and not self._needs_other_code(timer.payload))
+        tried = self._tried()
+        return (one for one in self if (one.fsm, one.key) not in tried and not self._needs_other_code(one.payload))
+
+    def _tried(self) -> set[tuple[str, str]]:
+        """Return the timers that have failed in this process since a plugin was last upgraded, suspended or resumed."""
+        if (versions := tuple(self._system.manifest.values())) != self._versions:
+            self._versions, self._in_vain = versions, set()
+        return self._in_vain
 
     def has_any_to_retry(self) -> bool:
         return any(self.readable()) or bool(self._notifications.retriable())
