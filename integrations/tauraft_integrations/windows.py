@@ -1,6 +1,6 @@
 """The state machine that counts hits in time windows, for ``tauraft_integrations.limits``.
 
-Each hit is one command and is timed by the cluster's clock, so the hosts' clocks do not matter. Unlike a counter built
+Each hit is one command and is timed by the cluster's data clock, so the hosts' clocks do not matter. Unlike a counter built
 on compare-and-set, this never has to retry when hits on one key are concurrent. ``cluster.rate_limit`` cannot be used
 instead, because a token bucket does not know how many hits a window had.
 
@@ -12,14 +12,14 @@ There are three kinds of window:
 - In a *moving* window, each hit counts for ``seconds``. Each hit is stored in its own row, so adding a hit does not
   rewrite the earlier ones.
 
-A timer deletes each window once none of its hits count any more.
+A timer deletes each window once none of its hits count any more. A window whose timer is overdue counts as deleted.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Final, Literal, TypeAlias
+from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument
 from tauraft.fsm import FSM, Command, Context, Query, QueryContext, Table, answers, applies
@@ -115,13 +115,21 @@ class Window:
 
 
 class Windows(FSM, name=WINDOWS, version=1):
+    checks_deadlines: ClassVar[bool] = True
     windows: Table[tuple[str, str], Window]  # by (key, kind); in a moving window, ``began_ns`` is the last hit's time
-    hits: Table[tuple[str, int], int]  # for moving windows: (key, cluster time) -> the number of hits at that time
+    hits: Table[tuple[str, int], int]  # for moving windows: (key, time) -> the number of hits at that time
+
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        return isinstance(command, WindowEnds)
 
     @applies(Hit)
     def hit(self, command: Hit, context: Context) -> int | None:
-        key, kind, now_ns = command.key, command.kind, context.now_ns
+        key, kind, now_ns = command.key, command.kind, context.data_ns
         length_ns = max(1, int(command.seconds * NANOSECONDS))
+        if context.is_overdue(f"{kind}/{key}"):
+            # Its hits must not come back into a moving window that is now longer.
+            context.cancel(f"{kind}/{key}")
+            self._delete(key, kind)
         stored = self.windows.get((key, kind))
         if kind == "moving":
             window = Window(now_ns, length_ns, self._still_counting(key, now_ns - length_ns, stored))
@@ -136,17 +144,18 @@ class Windows(FSM, name=WINDOWS, version=1):
         window = replace(window, count=window.count + command.amount)
         self.windows[key, kind] = window
         ends_ns = window.began_ns + window.length_ns * (2 if kind == "sliding" else 1)
-        context.schedule(f"{kind}/{key}", ends_ns, WindowEnds(key, kind))
+        context.schedule(f"{kind}/{key}", ends_ns, WindowEnds(key, kind), clock="data")
         return window.count
 
     @applies(Forget)
     def forget(self, command: Forget, context: Context) -> int:
         found = self.windows.range() if command.key is None else self.windows.under(command.key)
         keys = [key for key, _ in found]
+        count = sum(not context.is_overdue(f"{kind}/{key}") for key, kind in keys)
         for key, kind in keys:
             context.cancel(f"{kind}/{key}")
             self._delete(key, kind)
-        return len(keys)
+        return count
 
     @applies(WindowEnds)
     def ends(self, command: WindowEnds, context: Context) -> None:
@@ -154,7 +163,7 @@ class Windows(FSM, name=WINDOWS, version=1):
 
     @answers(Look)
     def look(self, query: Look, context: QueryContext) -> Seen:
-        window, now_ns = self.windows.get((query.key, query.kind)), context.now_ns
+        window, now_ns = self.windows.get((query.key, query.kind)), context.data_ns
         if window is None:
             return Seen()
         if query.kind == "moving":

@@ -70,7 +70,7 @@ class Frame(Generic[K, V]):
     """The changes that one command or transaction made to the watched rows. Frames arrive in order of revision.
 
     ``session`` is the session that sent the command, or None if a timer or the end of a session caused the changes.
-    ``now_ns`` is the cluster's time.
+    ``now_ns`` is the time on the cluster clock. For the table of the key-value store, it is on the data clock.
     """
 
     revision: int

@@ -21,7 +21,7 @@ from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, KeepAlive, Open, SetWall, Tick, Withdraw
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
-from tauraft.server.state_machine.batch import Item, encode_batch
+from tauraft.server.state_machine.batch import Batch, Item, pack_item
 from tauraft.server.state_machine.catalog import CatalogEntry
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.sessions.store import Outcome
@@ -100,6 +100,7 @@ class Harness:
         self.machine = Machine(self.registry)
         self.now_ns = SECOND_NS
         self.wall_ns = WALL_START_NS
+        self.stopped_ns = 0
         self.term = 1
         self._waiting: dict[tuple[int, int], Reply[Any]] = {}
         self._opened = 0
@@ -162,6 +163,12 @@ class Harness:
         self.now_ns, self.wall_ns = target, max(self.wall_ns, wall_target)
         self.system(Tick())
 
+    def stop(self, seconds: float) -> None:
+        """Let time pass while the cluster is stopped, and apply one entry, which fires only the first overdue timers."""
+        self.stopped_ns += int(seconds * SECOND_NS)
+        self.wall_ns += int(seconds * SECOND_NS)
+        self.system(Tick())
+
     def set_wall_back(self, seconds: float) -> None:
         """Set the wall clock back, as a leader does after the voters' clocks were set back, and fire due timers."""
         self.wall_ns -= int(seconds * SECOND_NS)
@@ -177,7 +184,7 @@ class Harness:
     def commit(self, items: list[Item]) -> None:
         """Apply ``items`` as one log entry, and store each outcome in its reply."""
         machine = self.machine
-        data = encode_batch(self.now_ns, self.wall_ns, "leader", items)
+        data = Batch(self.now_ns, self.wall_ns, "leader", [*map(pack_item, items)], stopped_ns=self.stopped_ns).encode()
         outcomes, _ = machine.apply(Entry(machine.applied_index + 1, self.term, EntryKind.BATCH, data))
         for outcome in outcomes:
             reply = self._waiting.get((outcome.session, outcome.sequence))

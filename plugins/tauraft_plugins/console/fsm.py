@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
-from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
+from tauraft.fsm import FSM, Command, Context, Table, answers, applies, session_ended
 from tauraft_primitives.console.messages import (
     CONSOLE,
     Admit,
@@ -34,6 +34,9 @@ class Console(FSM, name=CONSOLE, version=1):
     serving: Table[int, Serving]  # by session
     visitors: Table[str, Visitor]  # by the hash of a code or visit
     by_age: Table[tuple[bool, int, str], None]  # (is_operator, revision, hash)
+
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        return isinstance(command, Expire)
 
     @applies(Serve, uses_reserve=True)
     def serve(self, command: Serve, context: Context) -> None:
@@ -93,7 +96,7 @@ class Console(FSM, name=CONSOLE, version=1):
         self.visitors[hash_] = visitor
         self.by_age[visitor.is_operator, visitor.revision, hash_] = None
         lasts_ns = VISIT_NS if visitor.has_entered else CODE_NS
-        context.schedule(hash_, context.now_ns + lasts_ns, Expire(hash_))
+        context.schedule(hash_, context.data_ns + lasts_ns, Expire(hash_), clock="data")
 
     def _forget(self, hash_: str, context: Context) -> None:
         visitor = self.visitors.pop(hash_, None)

@@ -3,9 +3,11 @@
 Each write has a revision. As in etcd, ``created_revision`` is the revision at which the key was created, and
 ``version`` counts its writes since then.
 
-A key with a ttl is deleted by a timer. The timer does nothing if the key has been written again since it was set.
+A key with a ttl is deleted by a timer on the data clock. The timer does nothing if the key has been written again since
+it was set. After an outage, many such timers may be overdue, and calls do not wait for them. Each handler therefore
+treats a key whose deadline has passed as missing (SAFETY 123).
 
-A *lease* belongs to a session and has a ttl. Its id never changes, but a transfer to another session gives it a new
+A *lease* belongs to a session and has a ttl on the cluster clock. Its id never changes, but a transfer to another session gives it a new
 token, which fences off the former holder. When a lease is revoked, expires, or loses its session, its keys are deleted
 in the same revision.
 
@@ -18,13 +20,13 @@ All pages of keys or entries are read at the revision of the first page, which i
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 from typing import Any, ClassVar
 
 from tauraft.errors import CompareFailed, InvalidCommand, NotHolder, TooLarge
-from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm import FSM, Command, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
 from tauraft.limits import PAGE_BYTES
@@ -71,6 +73,9 @@ MAX_DELETED = 50_000
 ASCII_CURSORS = 4
 # Below this cluster level, a renewal also rewrites the unchanged rows of its lease, which old checkpoints count.
 RENEWS_ONLY_TIMER = 5
+HIDES_OVERDUE = 8  # from this cluster level on, a key is missing after its deadline even if its timer has not fired
+# After so many overdue keys, a page ends early, and a count or the deletion of a range waits for their timers.
+MAX_SKIPPED = 20_000
 LAST = "\U0010ffff"
 
 
@@ -83,12 +88,16 @@ class Lease:
 
 class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     teardown: ClassVar[int] = 90
+    checks_deadlines: ClassVar[bool] = True
     kv: Table[str, Row]
     attached: Table[tuple[int, str], None]  # (lease or session, key)
     leases: Table[int, Lease]
     tokens: Table[int, int]  # token of each lease -> its id
     session_leases: Table[tuple[int, int], None]  # (session, id)
     sql_views: ClassVar[Mapping[str, str]] = {"kv": "SELECT key, value, revision FROM tauraft_kv_kv"}
+
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        return isinstance(command, Expire)
 
     # Keys.
 
@@ -99,8 +108,8 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
 
     @applies(PutIf)
     def put_if(self, command: PutIf, context: Context) -> PutResult:
-        row = self.kv.get(command.key)
-        previous = None if row is None else row.entry(command.key, context.now_ns)
+        row = self._live(command.key, context)
+        previous = None if row is None else row.entry(command.key, context.data_ns)
         if command.if_absent and previous is not None:
             raise CompareFailed(
                 worded("the key {key!r} already exists; nothing changed", key=command.key), entry=previous
@@ -126,7 +135,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
 
     @applies(CompareAndSet)
     def compare_and_set(self, command: CompareAndSet, context: Context) -> int | None:
-        row = self.kv.get(command.key)
+        row = self._live(command.key, context)
         if (None if row is None else row.value) != command.expected:
             return None
         self._put(command.key, command.new, None, None, context)
@@ -134,13 +143,13 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
 
     @applies(Delete)
     def delete(self, command: Delete, context: Context) -> int:
-        return int(self._delete(command.key, context))
+        return int(self._live(command.key, context) is not None and self._delete(command.key, context))
 
     @applies(DeleteRange)
     def delete_range(self, command: DeleteRange, context: Context) -> int:
-        count = self.kv.count(command.low, command.high)
-        most = count if command.most is None else min(count, max(0, command.most))
-        if most > MAX_DELETED:
+        most = MAX_DELETED + 1 if command.most is None else min(MAX_DELETED + 1, max(0, command.most))
+        rows = list(islice(self._live_range(command.low, command.high, context), most))
+        if len(rows) > MAX_DELETED:
             raise TooLarge(
                 worded(
                     "the range has more than {max_deleted} keys, so nothing was deleted; pass in_parts=True to "
@@ -149,7 +158,6 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
                 ),
                 option="high",
             )
-        rows = list(islice(self.kv.range(command.low, command.high), most))
         if command.most_bytes is not None and sum([len(row.value) for _, row in rows]) > command.most_bytes:
             raise TooLarge(
                 worded(
@@ -166,15 +174,15 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     @applies(WriteBatch)
     def write_batch(self, command: WriteBatch, context: Context) -> int:
         for write in command.writes:
-            if write.value is None:
-                self._delete(write.key, context)
-            else:
+            if write.value is not None:
                 self._put(write.key, write.value, write.ttl, None, context)
+            elif self._live(write.key, context) is not None:
+                self._delete(write.key, context)
         return context.revision
 
     @applies(Transact)
     def transact(self, command: Transact, context: Context) -> Transacted:
-        succeeded = all(self._holds(compare) for compare in command.when)
+        succeeded = all(self._holds(compare, context) for compare in command.when)
         results = tuple([context.run(part) for part in (command.then if succeeded else command.otherwise)])
         return Transacted(succeeded, context.revision, results)
 
@@ -190,7 +198,9 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             row = self.kv.get(query.key)
         else:
             row = context.at(self.kv, query.at_revision).get(query.key)
-        return None if row is None else _entry(query.key, row, context)
+        if row is None or _was_overdue(row, query.at_revision, context):
+            return None
+        return _entry(query.key, row, context)
 
     @answers(Keys)
     def keys(self, query: Keys, context: QueryContext) -> Page[str]:
@@ -208,14 +218,24 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         if not low.startswith(query.prefix):
             raise InvalidCommand("the cursor does not belong to this listing; start again without it")
         most = MAX_SIZES if query.limit is None else max(0, min(query.limit, MAX_SIZES))
-        rows = list(islice(self.kv.range(low, after_prefix(query.prefix)), most + 1))
-        entries = [_entry(key, row, context) for key, row in rows[:most]]
-        sizes = [KeySize(entry.key, len(entry.value), entry.revision, entry.expires_in) for entry in entries]
-        return Page(tuple(sizes), context.revision, rows[most][0] if len(rows) > most else None)
+        sizes: list[KeySize] = []
+        for examined, (key, row) in enumerate(self.kv.range(low, after_prefix(query.prefix))):
+            is_overdue = _is_overdue(row, context)
+            if (examined - len(sizes) == MAX_SKIPPED) if is_overdue else (len(sizes) == most):
+                return Page(tuple(sizes), context.revision, key)
+            if not is_overdue:
+                sizes.append(KeySize(key, len(row.value), row.revision, _entry(key, row, context).expires_in))
+        return Page(tuple(sizes), context.revision, None)
 
     @answers(Count)
-    def count(self, query: Count) -> int:
-        return self.kv.count(query.prefix, after_prefix(query.prefix))
+    def count(self, query: Count, context: QueryContext) -> int:
+        low, high = query.prefix, after_prefix(query.prefix)
+        count = self.kv.count(low, high)
+        if not context.is_overdue():
+            return count
+        if count > MAX_SKIPPED:
+            context.wait_for_timers()
+        return sum(1 for _ in self._live_range(low, high, context))
 
     # Leases.
 
@@ -265,11 +285,13 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         self._end(command.id, context)
 
     @answers(DescribeLease)
-    def describe_lease(self, query: DescribeLease) -> LeaseInfo | None:
+    def describe_lease(self, query: DescribeLease, context: QueryContext) -> LeaseInfo | None:
         lease = self.leases.get(query.id)
         if lease is None:
             return None
         keys = self.attached.count((query.id, ""), (query.id + 1, ""))
+        if context.is_overdue():
+            keys -= sum(_is_overdue(self.kv[key], context) for (_, key), _ in self.attached.under(query.id))
         return LeaseInfo(query.id, lease.token, lease.session, lease.ttl_ns / NANOSECONDS, keys)
 
     @applies(LeaseEnds)
@@ -293,12 +315,27 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
 
     # Helpers.
 
+    def _live(self, key: str, context: Context) -> Row | None:
+        row = self.kv.get(key)
+        return None if row is None or _is_overdue(row, context) else row
+
+    def _live_range(self, low: str, high: str | None, context: Context | QueryContext) -> Iterator[tuple[str, Row]]:
+        skipped = 0
+        for key, row in self.kv.range(low, high):
+            if not _is_overdue(row, context):
+                yield key, row
+            elif (skipped := skipped + 1) == MAX_SKIPPED:
+                context.wait_for_timers()
+
     def _put(
         self, key: str, value: bytes, ttl: float | None, lease: int | None, context: Context, *, keep_ttl: bool = False
     ) -> None:
         old = self.kv.get(key)
+        if old is not None and _is_overdue(old, context):
+            self._delete(key, context)
+            old = None
         revision = context.revision
-        expires_ns = None if ttl is None else context.now_ns + int(ttl * NANOSECONDS)
+        expires_ns = None if ttl is None else context.data_ns + int(ttl * NANOSECONDS)
         if old is None:
             self.kv[key] = Row(value, revision, revision, 1, expires_ns, lease)
         else:
@@ -310,7 +347,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         if lease is not None:
             self.attached[lease, key] = None
         if expires_ns is not None:
-            context.schedule(f"key/{key}", expires_ns, Expire(key, revision))
+            context.schedule(f"key/{key}", expires_ns, Expire(key, revision), clock="data")
         elif old is not None and old.expires_ns is not None:
             context.cancel(f"key/{key}")
 
@@ -324,8 +361,8 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             del self.attached[row.lease, key]
         return True
 
-    def _holds(self, compare: Compare) -> bool:
-        row = self.kv.get(compare.key)
+    def _holds(self, compare: Compare, context: Context) -> bool:
+        row = self._live(compare.key, context)
         compared = _COMPARED[compare.op]
         match compare.field:
             case "exists":
@@ -381,8 +418,13 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             rows = context.at(self.kv, revision).range(low, high)
         found: list[tuple[str, Row]] = []
         most = MAX_PAGE if query.limit is None else min(query.limit, MAX_PAGE)
-        with_values, size = isinstance(query, Items), 0
+        with_values, size, skipped = isinstance(query, Items), 0, 0
+        at_revision = None if query.cursor is None else revision
         for key, row in rows:
+            if _was_overdue(row, at_revision, context):
+                if (skipped := skipped + 1) > MAX_SKIPPED:
+                    return found, revision, f"{revision}:{key}"
+                continue
             weight = len(key.encode()) + (len(row.value) if with_values else 0)
             if len(found) == most or (size and size + weight > PAGE_BYTES):
                 return found, revision, f"{revision}:{key}"
@@ -407,6 +449,17 @@ def after_prefix(prefix: str) -> str | None:
     return prefix[:-1] + chr(0xE000 if following == 0xD800 else following)
 
 
+def _is_overdue(row: Row, context: Context | QueryContext) -> bool:
+    return row.expires_ns is not None and context.has_passed(row.expires_ns) and context.level >= HIDES_OVERDUE
+
+
+def _was_overdue(row: Row, revision: int | None, context: QueryContext) -> bool:
+    """Return whether a row was overdue at ``revision``, where None stands for the present."""
+    if row.expires_ns is None or context.level < HIDES_OVERDUE:
+        return False
+    return context.has_passed(row.expires_ns, at_revision=revision)
+
+
 def _entry(key: str, row: Row, context: QueryContext) -> Entry:
     # Read the time only if the answer needs it, because a query that reads it may have to wait for a log entry.
-    return row.entry(key, 0 if row.expires_ns is None else context.now_ns)
+    return row.entry(key, 0 if row.expires_ns is None else context.data_ns)

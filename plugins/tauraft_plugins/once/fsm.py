@@ -3,7 +3,7 @@
 The work is either not started, running under a fencing token, or done with a stored result. Other callers wait in a
 queue, and the commit that finishes the work sends the result to all of them. If the runner gives up, loses its session,
 or stops waiting before it learns that it was chosen, the next waiter runs the work. A result is kept until it is
-forgotten, or until its ttl expires.
+forgotten, or until its ttl expires on the data clock. A result whose timer is overdue counts as forgotten.
 
 Work whose result could not be stored is done all the same. Its callers get an error in place of the result.
 """
@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from tauraft.errors import NotHolder, Refused
-from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm import FSM, Command, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
 from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
@@ -59,14 +59,20 @@ class Run:
 class Once(IssuesTokens, FSM, name=ONCE, version=1):
     teardown: ClassVar[int] = 20  # when a session ends, its turns are cleaned up at the same stage as its queue claims
     sql_views: ClassVar[Mapping[str, str]] = {"once": "SELECT key AS name, state, token, result FROM tauraft_once_runs"}
+    checks_deadlines: ClassVar[bool] = True
     runs: Table[str, Run]
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
     tokens: Table[int, str]  # token -> name, for work that is running
     by_session: Table[tuple[int, str], int]  # (session, name) -> token, for work that is running
 
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        return isinstance(command, ForgetOnce)
+
     @applies(Begin)
     def begin(self, command: Begin, context: Context) -> Begun | Ticket[Begun]:
         ticket = context.wait(Begin)
+        if context.is_overdue(command.name):
+            self.forget(ForgetOnce(command.name), context)
         run = self.runs.get(command.name)
         if run is not None and run.state == "done":
             if run.error:
@@ -98,7 +104,8 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         done = replace(run, state="done", finished_ns=context.wall_ns, result=command.result, error=command.error)
         self.runs[command.name] = done
         if command.ttl is not None:
-            context.schedule(command.name, context.now_ns + int(command.ttl * 1e9), ForgetOnce(command.name))
+            expires_ns = context.data_ns + int(command.ttl * 1e9)
+            context.schedule(command.name, expires_ns, ForgetOnce(command.name), clock="data")
         for key, waiter in list(self.waiters.under(command.name)):
             del self.waiters[key]
             context.answer(waiter.ticket, _no_result(command.name, done) if done.error else Begun(0, done.result))
@@ -119,9 +126,10 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         run = self.runs.get(command.name)
         if run is None or run.state != "done":
             return False
+        has_expired = context.is_overdue(command.name)
         del self.runs[command.name]
         context.cancel(command.name)  # the timer of this result's ttl must not delete a later result
-        return True
+        return not has_expired
 
     @session_ended
     def make_way(self, session: int, context: Context) -> bool:
@@ -141,8 +149,8 @@ class Once(IssuesTokens, FSM, name=ONCE, version=1):
         return self.tokens.get(query.token) == query.name
 
     @answers(AskOnce)
-    def info(self, query: AskOnce) -> OnceInfo:
-        run = self.runs.get(query.name)
+    def info(self, query: AskOnce, context: QueryContext) -> OnceInfo:
+        run = None if context.is_overdue(query.name) else self.runs.get(query.name)
         waiters = tuple(waiter.owner for _, waiter in self.waiters.under(query.name))
         if run is None:
             return OnceInfo(query.name, "idle", None, None, None, None, None, waiters)

@@ -1,4 +1,4 @@
-"""The state machine for rate limits, which are token buckets that refill in cluster time.
+"""The state machine for rate limits, which are token buckets that refill on the data clock.
 
 The number of tokens in a bucket is not stored. Instead, the bucket stores the time at which it will be full again
 (``full_ns``). One token is added every ``period_ns``, so consuming ``n`` tokens moves ``full_ns`` later by ``n``
@@ -16,10 +16,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from tauraft.errors import Mismatch
-from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm import FSM, Command, Context, QueryContext, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import WouldWait
 from tauraft.fsm.wording import worded
@@ -62,19 +62,24 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
     sql_views: ClassVar[Mapping[str, str]] = {
         "rate_limits": "SELECT key AS name, rate, burst, full_ns FROM tauraft_rates_buckets"
     }
+    checks_deadlines: ClassVar[bool] = True
     buckets: Table[str, Bucket]
     full: Table[tuple[int, str], None]  # (full_ns, name): the order in which buckets are deleted
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
 
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        return isinstance(command, TokensDue)
+
     def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
         """Yield the buckets that are full and have no waiters, because such a bucket is the same as a new one."""
-        for key, _ in self.full.range(None, (context.now_ns + 1, "")):
+        for key, _ in self.full.range(None, (context.data_ns + 1, "")):
             if self._first(key[1]) is None:
                 yield (self.full, key), (self.buckets, key[1])
 
     @applies(TakeTokens)
     def take(self, command: TakeTokens, context: Context) -> Ticket[None] | None:
         name = command.name
+        self._catch_up(command.name, context)
         self._forget_some(context)
         bucket = self._bucket(command, context)
         if self._first(name) is None and self._take(name, bucket, command.n, context):
@@ -92,6 +97,7 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
 
     @applies(TryTokens)
     def try_(self, command: TryTokens, context: Context) -> bool:
+        self._catch_up(command.name, context)
         self._forget_some(context)
         bucket = self._bucket(command, context)
         return self._first(command.name) is None and self._take(command.name, bucket, command.n, context)
@@ -117,8 +123,8 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
         old = (command.old_rate, command.old_burst)
         before = self._find(name, old, context) or Bucket(*old, old, 0, context.revision)
         after = replace(before, rate=command.rate, burst=command.burst)
-        missing_ns = max(0, before.full_ns - context.now_ns) * after.period_ns // before.period_ns
-        full_ns = context.now_ns + min(missing_ns, after.burst * after.period_ns)
+        missing_ns = max(0, before.full_ns - context.data_ns) * after.period_ns // before.period_ns
+        full_ns = context.data_ns + min(missing_ns, after.burst * after.period_ns)
         self._set(name, replace(after, full_ns=full_ns))
         for key, waiter in list(self.waiters.under(name)):
             if waiter.n > command.burst:
@@ -146,19 +152,24 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
         bucket = self.buckets.get(query.name)
         if bucket is None:
             return None
-        missing_ns = max(0, bucket.full_ns - context.now_ns)
+        missing_ns = max(0, bucket.full_ns - context.data_ns)
         available = max(0, bucket.burst - -(-missing_ns // bucket.period_ns))
         waiters = self.waiters.count((query.name, 0), (query.name + "\0", 0))
         return RateInfo(query.name, bucket.rate, bucket.burst, available, missing_ns / NANOSECONDS, waiters)
 
     # ---- helpers ----
 
+    def _catch_up(self, name: str, context: Context) -> None:
+        """Serve the waiters whose timer is overdue, so that they do not keep a new request from the remaining tokens."""
+        if context.is_overdue(f"bucket/{name}"):
+            self._advance(name, context)
+
     def _find(self, name: str, wanted: tuple[float, int], context: Context) -> Bucket | None:
         """Return the stored bucket, or None if a caller with the ``wanted`` rate and burst gets a new one."""
         bucket = self.buckets.get(name)
         if bucket is None or wanted == bucket.made_with or context.level < REPLACES_FULL:
             return bucket
-        is_like_new = bucket.full_ns <= context.now_ns and (bucket.full_ns, name) in self.full
+        is_like_new = bucket.full_ns <= context.data_ns and (bucket.full_ns, name) in self.full
         return None if is_like_new and self._first(name) is None else bucket
 
     def _bucket(self, command: TakeTokens | TryTokens, context: Context) -> Bucket:
@@ -190,8 +201,8 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
         return bucket
 
     def _take(self, name: str, bucket: Bucket, n: int, context: Context) -> bool:
-        full_ns = max(bucket.full_ns, context.now_ns) + n * bucket.period_ns
-        if full_ns > context.now_ns + bucket.burst * bucket.period_ns:
+        full_ns = max(bucket.full_ns, context.data_ns) + n * bucket.period_ns
+        if full_ns > context.data_ns + bucket.burst * bucket.period_ns:
             return False
         self._set(name, replace(bucket, full_ns=full_ns))
         return True
@@ -202,7 +213,7 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
             bucket = self.buckets[name]
             if not self._take(name, bucket, waiter.n, context):
                 at_ns = bucket.full_ns + (waiter.n - bucket.burst) * bucket.period_ns
-                context.schedule(f"bucket/{name}", at_ns, TokensDue(name))
+                context.schedule(f"bucket/{name}", at_ns, TokensDue(name), clock="data")
                 return
             del self.waiters[key]
             context.answer(waiter.ticket, None)
@@ -220,7 +231,7 @@ class Rates(KeepsHistory, FSM, name=RATES, version=1):
             self.full[bucket.full_ns, name] = None
 
     def _forget_some(self, context: Context) -> None:
-        for key, _ in list(islice(self.full.range(None, (context.now_ns + 1, "")), MAX_FORGOTTEN)):
+        for key, _ in list(islice(self.full.range(None, (context.data_ns + 1, "")), MAX_FORGOTTEN)):
             if self._first(key[1]) is None:
                 del self.full[key]
                 del self.buckets[key[1]]

@@ -119,7 +119,10 @@ class LeaseInfo:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The stored state of a key. ``lease`` is the id of the lease or session that it is attached to, if any."""
+    """The stored state of a key.
+
+    ``expires_ns`` is on the data clock. ``lease`` is the id of the lease or session that the key is attached to, if any.
+    """
 
     value: bytes
     revision: int
@@ -128,8 +131,8 @@ class Row:
     expires_ns: int | None = None
     lease: int | None = None
 
-    def entry(self, key: str, now_ns: int) -> Entry:
-        expires_in = None if self.expires_ns is None else max(0, self.expires_ns - now_ns) / NANOSECONDS
+    def entry(self, key: str, data_ns: int) -> Entry:
+        expires_in = None if self.expires_ns is None else max(0, self.expires_ns - data_ns) / NANOSECONDS
         return Entry(key, self.value, self.revision, self.created_revision, self.version, self.lease, expires_in)
 
 

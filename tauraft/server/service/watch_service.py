@@ -60,6 +60,8 @@ MATCHES_AT_ONCE: Final = 5_000
 FRAMES_A_SLICE: Final = 2_000
 SLICE_S: Final = 0.001
 BOOKMARK_BYTES: Final = 16 << 20  # after so many bytes of changes, idle watchers are told the current revision
+# Clients compute a key's ``expires_in`` from the time of its event, so this table's events carry the data clock.
+ON_DATA_CLOCK: Final = "tauraft.kv/kv"
 
 Authorize: TypeAlias = Callable[[], errors.Refused | None]
 
@@ -88,8 +90,26 @@ class _Link:
 
 class _Watcher:
     __slots__ = (
-        "authorize", "codecs", "credit", "index", "is_live", "is_over", "is_queued", "link", "message", "number",
-        "outbox", "outbox_bytes", "part", "position", "range", "received", "sent", "state_next", "state_revision",
+        "authorize",
+        "codecs",
+        "credit",
+        "index",
+        "is_live",
+        "is_over",
+        "is_queued",
+        "link",
+        "message",
+        "number",
+        "outbox",
+        "outbox_bytes",
+        "part",
+        "position",
+        "range",
+        "received",
+        "sent",
+        "state_next",
+        "state_ns",
+        "state_revision",
         "told",
     )  # fmt: skip
 
@@ -106,6 +126,7 @@ class _Watcher:
         # Set while the current state is being sent; ``state_next`` is the next key.
         self.state_revision: int | None = None
         self.state_next: Any = ABSENT
+        self.state_ns: int | None = None  # set while the state waits for the timers up to this time on the data clock
         self.told = 0  # the newest revision that was reported to the client
         self.range: KeyRange | None = None  # None until the watch has started
         self.index: _TableIndex | None = None
@@ -133,6 +154,7 @@ class WatchService:
         self._indexes: dict[str, _TableIndex] = {}  # by table; none of them is empty
         self._behind: deque[_Watcher] = deque()
         self._to_bookmark: deque[_Watcher] = deque()
+        self._before_timers: dict[_Watcher, None] = {}  # the watchers that have a ``state_ns``
         self._wake = trio.Event()
         self._next_frame = self._log.end  # live watchers have been sent all frames before this one
         self._restarts = self._log.restarts
@@ -340,6 +362,7 @@ class WatchService:
         self._watches.release(link)
         self._unindex(watcher)
         self._unconfirmed.pop(watcher, None)
+        self._before_timers.pop(watcher, None)
         link.blocked.pop(watcher, None)
         self._unblock(link)  # the client will not acknowledge this watcher's events any more
 
@@ -354,6 +377,10 @@ class WatchService:
 
     def applied(self) -> None:
         log = self._replica.change_log
+        if self._before_timers:
+            for watcher in [watcher for watcher in self._before_timers if not self._has_overdue_rows(watcher)]:
+                del self._before_timers[watcher]
+                self._queue(watcher)
         start, self._next_frame = self._next_frame, log.end
         seen, self._seen = self._seen, log.revision
         if log.restarts != self._restarts or start < log.first:
@@ -533,6 +560,16 @@ class WatchService:
         # The table may be new although nothing has restarted, if its plugin was retired and then activated again.
         if not self._bind(watcher, table) or not self._has_room(watcher):
             return False
+        if watcher.state_next is ABSENT:
+            if self._has_overdue_rows(watcher):
+                if watcher.state_ns is None:
+                    watcher.state_ns = log.data_ns  # waiting for later timers too might never end
+                self._before_timers[watcher] = None
+                return False
+            # Timers may have fired since the watch began, so the state is that of the newest revision.
+            revision = watcher.state_revision = log.revision
+            watcher.state_ns = None
+        now_ns = log.data_ns if table.name == ON_DATA_CLOCK else log.now_ns
         keys = watcher.range
         assert keys is not None
         past = log.at(table, revision)
@@ -551,7 +588,7 @@ class WatchService:
         for key, row in rows:
             if size >= MESSAGE_BYTES:
                 watcher.state_next = key
-                self._put(watcher, (True, False, revision, None, log.now_ns, sent), size)
+                self._put(watcher, (True, False, revision, None, now_ns, sent), size)
                 self._flush(watcher, watcher.told)
                 return not watcher.is_over
             encoded = [table.key_codec.encode(key), table.row_codec.encode(row)]
@@ -559,9 +596,14 @@ class WatchService:
             size += len(encoded[0]) + len(encoded[1])
         watcher.state_revision = None
         watcher.position, watcher.part = revision, 0
-        self._put(watcher, (True, True, revision, None, log.now_ns, sent), size)
+        self._put(watcher, (True, True, revision, None, now_ns, sent), size)
         self._flush(watcher, revision)
         return not watcher.is_over
+
+    def _has_overdue_rows(self, watcher: _Watcher) -> bool:
+        """Return whether the watched table may have rows whose time is over, which no state may show (SAFETY 123)."""
+        data_ns = self._log.data_ns if watcher.state_ns is None else watcher.state_ns
+        return self._replica.has_overdue_data(watcher.message.table.partition("/")[0], data_ns)
 
     def _ends_at_kept_key(self, watcher: _Watcher, keys: Iterable[Any]) -> bool:
         """End the watch of a range, and return True, if this code cannot tell whether one of ``keys`` is in it."""
@@ -587,12 +629,13 @@ class WatchService:
         if table.is_keeping and self._ends_at_kept_key(watcher, (change[1] for change in changes)):
             return False
         encode_key, encode_row = table.key_codec.encode, table.row_codec.encode
+        now_ns = self._log.data_ns_at(frame.revision) if table.name == ON_DATA_CLOCK else frame.now_ns
         rows: list[Any] = []
         size = 0
         for place in range(watcher.part, len(changes)):
             if size + watcher.outbox_bytes >= MESSAGE_BYTES:
                 if rows:
-                    self._put(watcher, (False, False, frame.revision, frame.session, frame.now_ns, rows), size)
+                    self._put(watcher, (False, False, frame.revision, frame.session, now_ns, rows), size)
                     rows, size = [], 0
                 watcher.part = place
                 self._flush(watcher)
@@ -611,7 +654,7 @@ class WatchService:
             size += sum(len(part) for part in row if part is not None)
         watcher.part = 0
         watcher.position = frame.revision
-        self._put(watcher, (False, True, frame.revision, frame.session, frame.now_ns, rows), size)
+        self._put(watcher, (False, True, frame.revision, frame.session, now_ns, rows), size)
         return True
 
     def _has_room(self, watcher: _Watcher) -> bool:

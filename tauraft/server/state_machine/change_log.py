@@ -24,7 +24,7 @@ frame therefore count towards ``max_bytes``.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
@@ -83,6 +83,9 @@ class ChangeLog:
         self.base = 0  # frames up to this revision were dropped
         self.revision = 0  # the current revision of the state, up to which frames are recorded
         self.now_ns = 0
+        self._base_now_ns = 0  # the cluster time at ``base``
+        # After each of these revisions, the data clock was so far ahead of the cluster clock (SAFETY 123).
+        self._stops: list[tuple[int, int]] = [(-1, 0)]
         self.total_bytes = 0  # the size of all frames recorded so far, including dropped ones
         self.replaced_bytes = 0  # the part of ``total_bytes`` that is due to old rows
         self.restarts = 0
@@ -101,6 +104,13 @@ class ChangeLog:
         self.reshaped_at: dict[str, int] = {}  # by plugin: the revision of its last upgrade
 
     # ---- writing ----
+
+    def advance(self, revision: int, now_ns: int, stopped_ns: int) -> None:
+        """Note the revision and the clocks after a log entry."""
+        if stopped_ns != self._stops[-1][1]:
+            del self._stops[: self._stop_before(self.base)]
+            self._stops.append((self.revision, stopped_ns))
+        self.revision, self.now_ns = revision, now_ns
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Add the row changes of one log entry, in the order of their revisions."""
@@ -162,7 +172,7 @@ class ChangeLog:
             ]
         )
 
-    def restart(self, revision: int, now_ns: int) -> None:
+    def restart(self, revision: int, now_ns: int, stopped_ns: int = 0) -> None:
         """Drop all frames after a snapshot has replaced the state, and continue from ``revision``."""
         self._cut = self.first = self.end
         self._frames, self._gone, self._bytes = [], 0, 0
@@ -171,14 +181,15 @@ class ChangeLog:
         self._weighers.clear()
         self.reshaped_at.clear()
         self.base = self.revision = revision
-        self.now_ns = now_ns
+        self.now_ns = self._base_now_ns = now_ns
+        self._stops = [(-1, stopped_ns)]
         self.restarts += 1
 
     def _evict(self) -> None:
         while self._bytes > self._max_bytes:
             count, weight = self._entries.popleft()
             end = self._gone + count
-            self.base = self._frames[end - 1].revision
+            self.base, self._base_now_ns = self._frames[end - 1].revision, self._frames[end - 1].now_ns
             self._bytes -= weight
             # Free the frames now; their places in the list are deleted later, many at once.
             self._frames[self._gone : end] = [_EVICTED] * count
@@ -206,6 +217,19 @@ class ChangeLog:
     def base_of(self, table: str) -> int:
         """Return the oldest revision at which the table of this name can be read."""
         return max(self.base, self.reshaped_at.get(table.partition("/")[0], 0))
+
+    @property
+    def data_ns(self) -> int:
+        return self.now_ns + self._stops[-1][1]
+
+    def data_ns_at(self, revision: int) -> int:
+        """Return the data clock's time of the last change up to ``revision``. Requires ``revision >= self.base``."""
+        place = bisect_right(self._frames, revision, lo=self._gone, key=_last_revision)
+        now_ns = self._frames[place - 1].now_ns if place > self._gone else self._base_now_ns
+        return now_ns + self._stops[self._stop_before(revision)][1]
+
+    def _stop_before(self, revision: int) -> int:
+        return max(0, bisect_left(self._stops, (revision, 0)) - 1)
 
     def number_after(self, revision: int) -> int:
         """Return the number of the first frame that ends after ``revision``. Requires ``revision >= self.base``."""

@@ -58,6 +58,9 @@ class MachineReplica:
     def applied_index(self) -> int:
         return self.machine.applied_index
 
+    def has_overdue_data(self, plugin: str, data_ns: int) -> bool:
+        return self.machine.lanes.has_overdue_data(plugin, data_ns)
+
     @property
     def change_log(self) -> ChangeLog:
         return self.machine.change_log

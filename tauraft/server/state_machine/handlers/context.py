@@ -89,6 +89,12 @@ class CommandContext:
     def has_passed(self, data_ns: int) -> bool:
         return data_ns <= self.data_ns
 
+    def is_overdue(self, key: str) -> bool:
+        return _is_overdue(self._machine, self.fsm, key, self.data_ns)
+
+    def wait_for_timers(self) -> None:
+        self._machine.wait_for_timers(self.fsm)
+
     @property
     def wall_time(self) -> datetime:
         return wall_time_of(self.wall_ns)
@@ -311,8 +317,15 @@ class AnswerContext:
         self._machine.time_reads += 1
         return self._machine.times_of_query(self._fsm, self._now_ns, self._wall_ns)[1]
 
-    def has_passed(self, data_ns: int) -> bool:
-        return data_ns <= self._machine.data_ns
+    def has_passed(self, data_ns: int, *, at_revision: int | None = None) -> bool:
+        machine = self._machine
+        return data_ns <= (machine.data_ns if at_revision is None else machine.change_log.data_ns_at(at_revision))
+
+    def is_overdue(self, key: str | None = None) -> bool:
+        machine = self._machine
+        if key is None:
+            return machine.lanes.has_overdue_data(self._fsm, machine.data_ns)
+        return _is_overdue(machine, self._fsm, key, machine.data_ns)
 
     def wait_for_timers(self) -> None:
         self._machine.wait_for_timers(self._fsm)
@@ -336,6 +349,11 @@ class AnswerContext:
         if self._machine.tables.in_scope:
             raise InvalidCommand(worded("a query inside a transaction cannot read an earlier revision"))
         return self._machine.change_log.at(table, revision)
+
+
+def _is_overdue(machine: Runner, fsm: str, key: str, data_ns: int) -> bool:
+    place = machine.system.timer_places.get((fsm, key))
+    return place is not None and place.is_data and place.deadline_ns <= data_ns
 
 
 def wall_time_of(wall_ns: int) -> datetime:
