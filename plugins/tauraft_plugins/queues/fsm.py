@@ -20,7 +20,12 @@ Each claim needs a unique token, and one command may claim many items. Tokens th
 ``context.new_revision()``.
 
 An item has at most two timers. The timer ``at/N`` ends its delay or its claim, and ``ttl/N`` expires the item. N is the
-revision at which the item was put.
+revision at which the item was put. A claim is a hold, and ends on the cluster clock. A date is on the wall clock, and
+all other timers are on the data clock.
+
+After an outage, many timers may be overdue (SAFETY 123). A put, and whatever a worker does with its claim, does not wait
+for them. A command that names an item first runs that item's overdue timers (``_catch_up``). Only calls that count or
+search wait, such as a claim in a queue that has delayed items.
 
 A claimed item does not expire. If its ttl runs out during the claim, the item expires when the worker returns it to the
 queue. Likewise, a claimed item that is cancelled stays with its worker, and is removed when the worker returns it.
@@ -41,6 +46,7 @@ from typing import Any, ClassVar, Final
 from tauraft.errors import InvalidCommand, Refused, StaleClaim
 from tauraft.fsm import (
     FSM,
+    Command,
     Context,
     QueryContext,
     Table,
@@ -150,6 +156,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     called_at_level: ClassVar[Mapping[str, int]] = {"_sweep_all_queues": DEAD_LETTERS_AT_ONCE}
     added_at_level: ClassVar[Mapping[str, int]] = {"losses": DOUBTS_WAITERS, "doubted": DOUBTS_WAITERS}
     _awaits_sessions: ClassVar[tuple[str, str]] = "doubted", "_hear_from"
+    checks_deadlines: ClassVar[bool] = True
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
     queues: Table[str, QueueRow]
@@ -168,6 +175,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current claim."""
         return token in self.claims
+
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        if isinstance(command, Due):
+            row = self.items.get((command.queue, command.id))
+            return row is not None and row.state == "delayed"
+        return isinstance(command, (Expire, Forget))
 
     @answers(ClaimedFrom)
     def claimed_from(self, query: ClaimedFrom, context: QueryContext) -> tuple[str, ...]:
@@ -188,7 +201,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             return self._enqueue_all(command, context)
         queue, order = command.queue, context.revision
         id_ = self._new_id(queue, order, context) if command.id is None else command.id
-        known = self.items.get((queue, id_))
+        known = self._catch_up((queue, id_), context)
         if known is not None and known.state == "dead" and context.level >= PUT_MEETS_DEAD:
             self._discard_dead_letter((queue, id_), known, context)
             known = self.items.get((queue, id_))
@@ -203,7 +216,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
                 return Enqueued(id_, True, known.order)
             del self.ledger[known.ended, known.order]  # the new item replaces the record of the finished one
         places = self._add(id_, order, command.body, command, context)
-        self._count(queue, None, "delayed" if command.delay else "ready")
+        self._count(queue, None, "delayed" if _delay_ns(command, context) is not None else "ready")
         self._offer(queue, places, context)
         return Enqueued(id_, False, order)
 
@@ -239,8 +252,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             for ((_, id_), order), body in zip(orders.items(), bodies, strict=True):
                 places += self._add(id_, order, body, command, context)
         else:
-            places = self._add_ready(orders, bodies, command, context.now_ns)
-        self._count(queue, None, "delayed" if command.delay else "ready", 1 + len(command.more))
+            places = self._add_ready(orders, bodies, command, context.data_ns)
+        self._count(
+            queue, None, "delayed" if _delay_ns(command, context) is not None else "ready", 1 + len(command.more)
+        )
         if next(self.waiters.under(queue), None) is not None:
             self._offer(queue, places, context)
         return Enqueued(generated_id(first, prefix), False, first)
@@ -261,22 +276,22 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     def _add(self, id_: str, order: int, body: bytes, command: Enqueue, context: Context) -> list[Place]:
         """Store a new item with the options of ``command``. The caller must update the counts and call ``_offer``."""
         queue = command.queue
-        key = queue, id_
+        key, now_ns, delay_ns = (queue, id_), context.data_ns, _delay_ns(command, context)
         row = ItemRow(
-            "delayed" if command.delay else "ready",
+            "ready" if delay_ns is None else "delayed",
             order,
             command.priority,
             command.group,
-            context.now_ns,
-            None if command.ttl is None else context.now_ns + _ns(command.ttl),
+            now_ns,
+            None if command.ttl is None else now_ns + _ns(command.ttl),
             _ns(command.dedupe_for or 0),
-            due_ns=context.now_ns + _ns(command.delay) if command.delay else None,
+            due_ns=None if delay_ns is None else now_ns + delay_ns,
         )
         self.contents[key] = Content(body, tuple(sorted(command.headers.items())))
         if row.expires_ns is not None:
-            context.schedule(f"ttl/{order}", row.expires_ns, Expire(queue, id_, order))
+            context.schedule(f"ttl/{order}", row.expires_ns, Expire(queue, id_, order), clock="data")
         if row.due_ns is not None:
-            context.schedule(f"at/{order}", row.due_ns, Due(queue, id_, order))
+            context.schedule(f"at/{order}", row.due_ns, Due(queue, id_, order), clock="data")
             _warn_if_expires_first(queue, row, context)
         return self._enter(key, row)
 
@@ -285,6 +300,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @applies(TakeItems, uses_reserve=True)
     def take(self, command: TakeItems, context: Context) -> tuple[Claimed, ...] | Ticket[tuple[Claimed, ...]]:
         queue = command.queue
+        self._wait_for_delays(queue, context)
         ticket = context.wait(TakeItems, line=queue)
         groups = None if command.groups is None else tuple(dict.fromkeys(command.groups))
         waiter = Waiter(ticket, command.count, _ns(command.visibility), groups)
@@ -367,6 +383,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
 
     @applies(Pop, uses_reserve=True)
     def pop(self, command: Pop, context: Context) -> Item | None:
+        self._wait_for_delays(command.queue, context)
         freed: list[Place] = []
         found = self._next(command.queue, None, freed, context)
         item = None
@@ -416,6 +433,25 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             self.items[key] = replace(row, ended=context.revision)
             self._to_ledger(key, row.order, context)
 
+    def _catch_up(self, key: Key, context: Context) -> ItemRow | None:
+        """Run an item's overdue timers now, and return its row."""
+        row = self.items.get(key)
+        if row is None or (timer := _overdue_timer(row, context)) is None:
+            return row
+        context.cancel(f"{timer}/{row.order}")
+        if timer == "ttl":
+            self.expire(Expire(*key, row.order), context)
+        elif timer == "at":
+            self.due(Due(*key, row.order), context)
+        else:
+            self.forget(Forget(*key, row.order), context)
+        return self.items.get(key)
+
+    def _wait_for_delays(self, queue: str, context: Context) -> None:
+        """Make a claim wait for overdue timers if one of them may end the delay of the item that comes first."""
+        if self.queues.get(queue, NOTHING).delayed:
+            context.wait_for_timers()
+
     @applies(SweepExhausted)
     def sweep_exhausted(self, command: SweepExhausted, context: Context) -> None:
         """Examine one batch of items, and set the timer for the next (SAFETY 76)."""
@@ -426,6 +462,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         for (queue, _), id_ in step:
             row = self.items[queue, id_]
             if row.state != "claimed" and row.attempts >= (self._limit(queue, context) or END):
+                if context.is_overdue(f"ttl/{row.order}"):
+                    continue  # it has expired, and is no dead letter
                 freed.setdefault(queue, []).extend(self._die((queue, id_), row, MAX_ATTEMPTS, context))
         for queue, places in freed.items():
             self._offer(queue, places, context)
@@ -473,6 +511,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         queue = command.queue
         if command.id is not None:
             return self._cancel((queue, command.id), command, context)
+        context.wait_for_timers()
         up_to = context.revision if command.up_to is None else command.up_to
         if command.everything:
             return self._delete(queue, command.after_id, up_to, context)
@@ -525,9 +564,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
 
     @applies(Stats)
     def stats(self, command: Stats, context: Context) -> QueueStats:
+        context.wait_for_timers()
         row = self.queues.get(command.queue, NOTHING)
         return QueueStats(
-            row.ready, row.delayed, row.claimed, row.dead, self._oldest_age(command.queue, context.now_ns)
+            row.ready, row.delayed, row.claimed, row.dead, self._oldest_age(command.queue, context.data_ns)
         )
 
     def _oldest_age(self, queue: str, now_ns: int) -> float | None:
@@ -541,13 +581,14 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             for state in COUNTED:
                 labels = (("queue", queue), ("state", state))
                 yield Sample("tauraft_queue_items", "gauge", float(getattr(row, state)), labels)
-            age = self._oldest_age(queue, context.now_ns) or 0.0
+            age = self._oldest_age(queue, context.data_ns) or 0.0
             yield Sample("tauraft_queue_oldest_seconds", "gauge", age, (("queue", queue),))
 
     @answers(Peek)
     def peek(self, query: Peek, context: QueryContext) -> Peeked | None:
         if query.id is not None:
             return self._look_up((query.queue, query.id), context)
+        context.wait_for_timers()
         place = self._best(query.queue, None)
         if place is None:
             return None
@@ -556,7 +597,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         return Peeked(item.id, item.body, item.headers, item.group, item.attempts, item.reason, item.history)
 
     @answers(Length)
-    def length(self, query: Length) -> int:
+    def length(self, query: Length, context: QueryContext) -> int:
+        context.wait_for_timers()
         row = self.queues.get(query.queue, NOTHING)
         return row.ready + row.delayed + row.claimed
 
@@ -572,7 +614,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         return tuple(0.0 if one is None else max(0, (one[1].due_ns or 0) - now_ns) / NANOSECONDS for one in claims)
 
     @answers(ListQueues)
-    def list_queues(self, query: ListQueues) -> tuple[ListedQueue, ...]:
+    def list_queues(self, query: ListQueues, context: QueryContext) -> tuple[ListedQueue, ...]:
+        context.wait_for_timers()
         rows = self.queues.range(max(query.prefix, query.after + "\0"))
         page = islice(takewhile(lambda one: one[0].startswith(query.prefix), rows), query.limit)
         return tuple(
@@ -611,7 +654,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         _check_level(command, context)
         key, attachments = (command.queue, command.id), attachments_of(context)
         attachments.check(command.command)
-        row = self.items.get(key)
+        row = self._catch_up(key, context)
         if row is None:
             return ItemChange(False, None)
         may_die = row.state in COUNTED and not row.is_cancelled
@@ -629,10 +672,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         row = self.items.get(key)
         if row is None:
             return None
-        return Peeked(key[1], b"", info=_info(key[1], row, self.contents.get(key), context.now_ns))
+        if _overdue_timer(row, context) in ("ttl", "at"):
+            context.wait_for_timers()
+        return Peeked(key[1], b"", info=_info(key[1], row, self.contents.get(key), context))
 
     def _cancel(self, key: Key, command: Purge | CancelItem, context: Context) -> Swept:
-        row = self.items.get(key)
+        row = self._catch_up(key, context)
         if row is None or command.if_revision not in (None, row.order):
             return Swept(0, None, context.revision)
         is_accepted = row.state in COUNTED and (row.state != "claimed" or command.interrupt)
@@ -647,7 +692,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         return Swept(int(is_accepted), None, context.revision, found=row.status)
 
     def _reschedule(self, key: Key, command: Redrive, context: Context) -> Swept:
-        row = self.items.get(key)
+        row = self._catch_up(key, context)
         if row is None or command.if_revision not in (None, row.order):
             return Swept(0, None, context.revision)
         if row.state not in ("ready", "delayed", "dead"):
@@ -703,17 +748,22 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     def _next(
         self, queue: str, groups: tuple[str, ...] | None, freed: list[Place], context: Context
     ) -> tuple[Key, ItemRow] | None:
-        """Return the next item to claim, or None. Items that have no attempts left are dead-lettered on the way."""
+        """Return the next item to claim, or None. Items that have expired or have no attempts left end on the way."""
         settings = self.queues.get(queue, NOTHING)
         if settings.is_paused:
             return None
-        limit = self._limit(queue, context)
+        limit, expired = self._limit(queue, context), 0
         while (place := self._best(queue, groups)) is not None:
             key = queue, self.ready[place]
             row = self.items[key]
-            if limit is None or row.attempts < limit:
+            if row.expires_ns is not None and context.is_overdue(f"ttl/{row.order}"):
+                if (expired := expired + 1) == MAX_SWEPT:
+                    context.wait_for_timers()
+                freed += self._finish(key, row, "expired", context)
+            elif limit is None or row.attempts < limit:
                 return key, row
-            freed += self._die(key, row, MAX_ATTEMPTS, context)
+            else:
+                freed += self._die(key, row, MAX_ATTEMPTS, context)
         return None
 
     def _limit(self, queue: str, context: Context) -> int | None:
@@ -865,16 +915,16 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         """
         del self.dead[key[0], row.order]
         again = replace(
-            row, state="ready", order=context.new_revision(), put_ns=context.now_ns, attempts=0, reason=None
+            row, state="ready", order=context.new_revision(), put_ns=context.data_ns, attempts=0, reason=None
         )
         freed = self._enter(key, again)
         self._count(key[0], "dead", "ready")
         return freed
 
     def _delay(self, key: Key, row: ItemRow, delay_ns: int, context: Context, **changes: Any) -> None:
-        due_ns = context.now_ns + delay_ns
+        due_ns = context.data_ns + delay_ns
         self._change(key, row, "delayed", due_ns=due_ns, **changes)
-        context.schedule(f"at/{row.order}", due_ns, Due(*key, row.order))
+        context.schedule(f"at/{row.order}", due_ns, Due(*key, row.order), clock="data")
 
     def _make_ready(self, key: Key, row: ItemRow, **changes: Any) -> list[Place]:
         return self._open(key, self._change(key, row, "ready", due_ns=None, **changes))
@@ -933,7 +983,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             changes["history"] = (*row.history, note)[-MAX_HISTORY:]
         if not counts:
             changes["attempts"] = attempts
-        if row.expires_ns is not None and row.expires_ns <= context.now_ns:
+        if row.expires_ns is not None and context.has_passed(row.expires_ns):
             return self._finish(key, replace(row, **changes), "expired", context)
         if is_exhausted and context.level >= DEAD_LETTERS_AT_ONCE:
             return self._die(key, replace(row, **changes), MAX_ATTEMPTS, context)
@@ -995,7 +1045,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         self.items[key] = replace(row, state=state, due_ns=None, expires_ns=None, ended=ended, **changes)
         if is_kept:
             forget = Forget(*key, row.order)
-            context.schedule(f"dedupe/{row.order}", context.now_ns + row.dedupe_ns, forget)
+            context.schedule(f"dedupe/{row.order}", context.data_ns + row.dedupe_ns, forget, clock="data")
         else:
             self._to_ledger(key, row.order, context)
         return opened
@@ -1065,8 +1115,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         return Item(key[1], content.body, dict(content.headers), row.group, row.attempts, row.reason, row.history)
 
 
-def _info(id_: str, row: ItemRow, content: Content | None, now_ns: int) -> ItemInfo:
-    def seconds_until(at_ns: int | None) -> float | None:
+def _info(id_: str, row: ItemRow, content: Content | None, context: QueryContext) -> ItemInfo:
+    def seconds_until(at_ns: int | None, now_ns: int) -> float | None:
         return None if at_ns is None else max(0, at_ns - now_ns) / NANOSECONDS
 
     return ItemInfo(
@@ -1080,17 +1130,27 @@ def _info(id_: str, row: ItemRow, content: Content | None, now_ns: int) -> ItemI
         attempts=row.attempts,
         reason=row.reason,
         history=row.history,
-        age=max(0, now_ns - row.put_ns) / NANOSECONDS,
-        due_in=seconds_until(row.due_ns),
-        expires_in=seconds_until(row.expires_ns),
+        age=max(0, context.data_ns - row.put_ns) / NANOSECONDS,
+        due_in=seconds_until(row.due_ns, context.now_ns if row.state == "claimed" else context.data_ns),
+        expires_in=seconds_until(row.expires_ns, context.data_ns),
     )
 
 
-def _check_level(command: CancelItem | OnDeadLetter, context: Context) -> None:
+def _overdue_timer(row: ItemRow, context: Context | QueryContext) -> str | None:
+    """Return the kind of the item's timer that is overdue on the data clock. An expired item needs no other timer."""
+    return next((kind for kind in ("ttl", "at", "dedupe") if context.is_overdue(f"{kind}/{row.order}")), None)
+
+
+def _delay_ns(command: Enqueue, context: Context) -> int | None:
+    """Return for how long a new item is delayed, or None if it is ready."""
+    return _ns(command.delay) if command.delay else None
+
+
+def _check_level(command: Command[Any], context: Context, level: int = PLUGINS_CONTROL_ITEMS) -> None:
     """Refuse a command that a handler has run too early. A client's command is refused before it enters the log."""
-    if context.level < PLUGINS_CONTROL_ITEMS:
+    if context.level < level:
         raise InvalidCommand(
-            f"{command.tag} needs cluster level {PLUGINS_CONTROL_ITEMS}, but this cluster is at level {context.level}; "
+            f"{command.tag} needs cluster level {level}, but this cluster is at level {context.level}; "
             "upgrade tauraft on all members; nothing changed"
         )
 
