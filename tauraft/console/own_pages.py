@@ -168,10 +168,12 @@ def _counted(count: int, what: str) -> str:
 async def show_tables(view: View) -> Sequence[Block]:
     """Show the rows of the table that ``view.name`` names.
 
-    If it names a state machine, list that state machine's tables instead. If it is empty, list all tables.
+    If it names a state machine, list that state machine's tables and timers instead. If it is empty, list all tables.
     """
     tables = await view.tables()
     table = next((one for one in tables if one.name == view.name), None)
+    if view.part == "timers":
+        return await _timers(view)
     if table is None:
         shown = [one for one in tables if view.name in ("", one.fsm)]
         return [
@@ -187,7 +189,8 @@ async def show_tables(view: View) -> Sequence[Block]:
                     for one in shown
                 ],
                 empty=f"There is no table or state machine {view.name!r}.",
-            )
+            ),
+            *([Later("Pending timers", "timers")] if view.name and view.at is None else []),
         ]
     columns = [name for name, _ in table.columns]
     is_text = dict(table.columns).get("key", dict(table.columns).get("key_0")) == "VARCHAR"
@@ -200,6 +203,12 @@ async def show_tables(view: View) -> Sequence[Block]:
         Grid(columns, [[row[name] for name in columns] for row in rows], more=rows.more),
         Later("Latest changes", "history"),
     ]
+
+
+async def _timers(view: View) -> Sequence[Block]:
+    rows = await view.rows("timers", under=[view.name])
+    columns = ("key", "command", "state", "due_at")
+    return [Grid(columns, [[row[name] for name in columns] for row in rows], more=rows.more, empty="No timer is set.")]
 
 
 async def _history(view: View, table: TableInfo) -> Sequence[Block]:

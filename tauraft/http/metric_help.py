@@ -59,6 +59,8 @@ HELP: Final = {
     "tauraft_cron_running_since_timestamp_seconds": "When the oldest current run of the cron job started.",
     "tauraft_loop_lag_seconds": "The worst recent delay of tauraft's background thread.",
     "tauraft_hook_failures_total": "Exceptions in plugins' hooks and discovery methods.",
+    "tauraft_timers": "The pending timers of a third-party plugin.",
+    "tauraft_timers_failed": "The timers of a third-party plugin that are kept until a deployment.",
     "tauraft_slow_handler_calls_total": "Handler calls that took over a quarter of a second.",
     "tauraft_slow_handler_longest_seconds": "The longest slow handler call since this node started.",
     "tauraft_measurements_left_out": "Whether a plugin exceeds its limit on samples.",

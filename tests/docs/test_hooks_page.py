@@ -23,6 +23,8 @@ ELSEWHERE = {
     ("tauraft_cron_waiting_jobs", "gauge"),
     ("tauraft_cron_running_since_timestamp_seconds", "gauge"),
     ("tauraft_migration_progress_ratio", "gauge"),  # tests/testing/test_migrating_plugins.py checks this
+    ("tauraft_timers", "gauge"),  # tests/server/sql/test_timers_view.py checks these two
+    ("tauraft_timers_failed", "gauge"),
     ("tauraft_peer_round_trip_seconds", "gauge"),
     ("tauraft_measurements_left_out", "gauge"),
     ("tauraft_quota_capacity_bytes", "gauge"),  # the test kit does not report a memory size

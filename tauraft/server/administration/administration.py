@@ -36,6 +36,7 @@ from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.recovery import Recovery
 from tauraft.server.administration.waiting import ask_while_leading, must_lead, wait_or_raise
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
+from tauraft.server.sql import timers
 from tauraft.server.sql.recorder import as_of_from_wire
 from tauraft.server.state_machine import levels
 from tauraft.util.addresses import meant_peer_id
@@ -239,16 +240,20 @@ class Administration:
         machine = self._replica.machine
         machine.must_have_rows()
         machine.wake_all()
-        for name, shape in self._replica.recorder.shapes().items():
-            if shape.view == wanted:
-                chunks, cursor = browse(
-                    machine.tables[name],
-                    shape,
-                    **{name: arguments[name] for name in CALLS["browse"].takes if name != "table"},
-                )
-                columns = [column for column, _ in shape.columns]
-                return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.revision}
-        raise Refused("no-such-table", f"there is no table {wanted!r:.200}; call cluster.tables() to list the tables")
+        options = {name: arguments[name] for name in CALLS["browse"].takes if name != "table"}
+        shapes = self._replica.recorder.shapes()
+        if wanted == timers.VIEW:
+            shape, describe = timers.SHAPE, timers.TimerDescriber(machine).of_place
+            chunks, cursor = browse(machine.system.timer_places, shape, describe=describe, **options)
+        elif table := next((name for name, shape in shapes.items() if shape.view == wanted), ""):
+            shape = shapes[table]
+            chunks, cursor = browse(machine.tables[table], shape, **options)
+        else:
+            raise Refused(
+                "no-such-table", f"there is no table {wanted!r:.200}; call cluster.tables() to list the tables"
+            )
+        columns = [column for column, _ in shape.columns]
+        return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.revision}
 
     async def use_token(self, number: str, expires_s: int, peer_id: str, uses: int, may_vote: bool) -> bool:
         """Record that ``peer_id`` uses a join token. Return False if the token is used up or revoked.

@@ -7,7 +7,7 @@ finding a page takes O(log n) time.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, time, timedelta
 from enum import Enum
 from types import SimpleNamespace
@@ -48,11 +48,13 @@ def browse(
     reverse: bool = False,
     longest: int | None = None,
     cursor: bytes | None = None,
+    describe: Callable[[Any], Any] | None = None,
 ) -> tuple[list[bytes], bytes | None]:
     """Return a page of packed rows, and the cursor for the next page or None at the end.
 
     A key may be a tuple of several parts. A row matches if the first parts of its key equal ``under``, and the next
     part begins with ``prefix``. Text and bytes are truncated to the length ``longest``. Raises ``InvalidArgument``.
+    ``describe`` converts each row, for a view whose columns are not the stored ones.
     """
     if not 1 <= limit <= MAX_BROWSED_ROWS:
         raise InvalidArgument(f"limit must be from 1 to {MAX_BROWSED_ROWS}, got {limit}", option="limit")
@@ -85,7 +87,7 @@ def browse(
                 continue  # skip the last row of the previous page
             if len(found) == limit or size > ENOUGH_BYTES:
                 return found, table.key_codec.encode(last)
-            found.append(_packed(table, shape, key, row, longest))
+            found.append(_packed(table, shape, key, row if describe is None else describe(row), longest))
             size += len(found[-1])
             last = key
     except TypeError as error:

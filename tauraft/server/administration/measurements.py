@@ -6,12 +6,14 @@ The replica itself only increments counters, and the samples are built on reques
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from tauraft.core import Role
 from tauraft.server.administration import quota, report
 from tauraft.server.replica import HealthState, ObservedHealth, Replica
 from tauraft.types import Sample
+from tauraft.util.names import SYSTEM, is_bundled
 
 
 def measurements(replica: Replica) -> Iterator[Sample]:
@@ -55,6 +57,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         migration = machine.conversion.progress(logged)
         done = 1.0 if migration.postponed is not None else migration.done / max(1, migration.total)
         yield Sample("tauraft_migration_progress_ratio", "gauge", done, (*labels, ("plugin", plugin)))
+    yield from _of_timers(replica, labels)
     if (backups := replica.backup_report) is not None:
         yield Sample("tauraft_backup_problems", "gauge", float(len(backups.problems)), labels)
         yield Sample("tauraft_backup_failures_total", "counter", float(backups.failures), labels)
@@ -75,6 +78,16 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         yield Sample("tauraft_slow_handler_longest_seconds", "gauge", calls.longest_ns / 1e9, which)
     for sample in machine.measurements(replica.now_of_reads_ns(0)):
         yield Sample(sample.name, sample.kind, sample.value, tuple(sorted(sample.labels + labels)))
+
+
+def _of_timers(replica: Replica, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
+    machine = replica.machine
+    kept = Counter(timer.fsm for timer in machine.kept_timers)
+    for plugin in machine.system.manifest:
+        if plugin != SYSTEM and not is_bundled(plugin):
+            whose = (*labels, ("plugin", plugin))
+            yield Sample("tauraft_timers", "gauge", float(machine.timers.count_of(plugin)), whose)
+            yield Sample("tauraft_timers_failed", "gauge", float(kept[plugin]), whose)
 
 
 def _of_health(prefix: str, health: ObservedHealth, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:

@@ -1,11 +1,12 @@
 """An in-memory DuckDB copy of the state and its history. It is created for the first SQL query and never saved.
 
-The database has three tables:
+The database has four tables:
 
 - ``internal.state (view, key, value)`` holds each row of each plugin table, as JSON.
 - ``internal.recent (revision, at, view, key, old, new)`` holds the latest row changes. Older changes are read from the
   *sealed* history files, which are the ones that are full and have been converted to Parquet.
 - ``internal.decoded`` has the same columns. Its changes replace those that other code has recorded (``sql.encoded``).
+- ``internal.timers (line)`` holds the pending timers as of the last query that needed them (``sql.timers``).
 
 Users query views of these tables: ``<fsm>_<table>`` for each plugin table, ``history`` for the changes, and any views
 that plugins declare in ``sql_views``.
@@ -64,6 +65,7 @@ _TABLES = """
     CREATE TABLE internal.stand (revision UBIGINT, "index" UBIGINT, oldest UBIGINT, oldest_at BIGINT);
     INSERT INTO internal.stand VALUES (0, 0, 0, NULL);
     CREATE TEMP TABLE incoming (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
+    CREATE TABLE internal.timers (line JSON);
     CREATE TEMP TABLE latest (view VARCHAR, key VARCHAR, value VARCHAR);
 """
 _UPDATE = """
@@ -80,6 +82,7 @@ _HISTORY = f"""
     FROM internal.changes WHERE view <> '{RESHAPED}'
 """
 _IS_ENCODED = " OR ".join(f"starts_with(coalesce({one}, ''), '{ENCODED}')" for one in ("key", "old", "new"))
+_NO_PAST_TIMERS = "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line)"
 _RESHAPED_ERROR = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
 
 
@@ -156,6 +159,15 @@ class Database:
             self._writer.execute(
                 f"INSERT INTO internal.state SELECT f[1], f[2], f[3] FROM ({_TEXTS})", {"lines": piece}
             )
+
+    def load_timers(self, lines: bytes, is_first: bool, is_last: bool) -> None:
+        """Load a part of the pending timers. They replace the earlier ones when the last part has arrived."""
+        if is_first:
+            self._writer.execute("CREATE OR REPLACE TEMP TABLE new_timers (line JSON)")
+        for piece in _pieces(lines):
+            self._writer.execute(f"INSERT INTO new_timers SELECT f[1] FROM ({_TEXTS})", {"lines": piece})
+        if is_last:
+            self._writer.execute("CREATE OR REPLACE TABLE internal.timers AS FROM new_timers; DROP TABLE new_timers")
 
     def load_changes(self, lines: bytes) -> None:
         """Add changes to the history only, because the loaded state already reflects them."""
@@ -322,7 +334,7 @@ class Database:
             source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else f"tauraft_past({literal(view)})"
             cursor.execute(_view(view, select.format(source=source), temporary=True))
         for name, select in self._short.items():
-            cursor.execute(_view(name, select, temporary=True))
+            cursor.execute(_view(name, select.replace("FROM internal.timers", _NO_PAST_TIMERS), temporary=True))
         cursor.execute(_view("history", f"{_HISTORY} AND revision <= {at}", temporary=True))
 
 

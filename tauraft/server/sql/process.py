@@ -68,6 +68,7 @@ _MISREAD: Final = re.compile(r"[*?\[\\\udc80-\udcff]")
 _WRITES: Final = frozenset(
     {
         "load_rows",
+        "load_timers",
         "load_changes",
         "next_encoded",
         "load_decoded",
@@ -273,6 +274,9 @@ class DatabaseProcess:
 
     def load_rows(self, lines: bytes) -> None:
         self._write("load_rows", lines)
+
+    def load_timers(self, lines: bytes, is_first: bool, is_last: bool) -> None:
+        self._write("load_timers", lines, is_first, is_last)
 
     def load_changes(self, lines: bytes) -> None:
         self._write("load_changes", lines)

@@ -38,6 +38,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import field
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
@@ -46,6 +47,7 @@ from tauraft.errors import Refused, TauraftError, Unavailable
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.sql_values import from_wire
 from tauraft.records import dataclass
+from tauraft.server.sql import timers
 from tauraft.server.sql.columns import TableShape, describe_table
 from tauraft.server.sql.encoded import decoded_lines
 from tauraft.server.sql.history import HistoryEnd, HistoryFiles
@@ -275,10 +277,12 @@ class Recorder:
     def _short_names(self) -> tuple[tuple[str, str], ...]:
         """Return the (name, SELECT) pairs that the active plugins declare in ``sql_views``.
 
-        Bundled plugins come first, so that another plugin cannot take over a name such as ``kv`` or ``locks``.
+        Bundled plugins come first, so that another plugin cannot take over a name such as ``kv`` or ``locks``. The view
+        ``timers`` is there unless a plugin has one of that name.
         """
         bundled_first = sorted(self._machine.active_fsms(), key=lambda fsm: not is_bundled(fsm.fsm_name))
-        return tuple(item for fsm in bundled_first for item in fsm.sql_views.items())
+        declared = tuple(item for fsm in bundled_first for item in fsm.sql_views.items())
+        return declared if timers.VIEW in dict(declared) else ((timers.VIEW, timers.SHAPE.select), *declared)
 
     async def flush(self, *, durable: bool = False) -> None:
         """Write all pending changes to the history. With ``durable``, also sync them so that they survive a power
@@ -355,6 +359,8 @@ class Recorder:
                     await self._fill()  # the flush dropped the database because of a gap
             database = self._database
             assert database is not None
+            if question.as_of is None and self._needs_timers(question.query):
+                await self._load_timers(database)
             cursor = await self._run(database.cursor)
         try:
             async with trio.open_nursery() as tasks:
@@ -400,6 +406,27 @@ class Recorder:
             view.close()
             if database is not None:
                 database.close()
+
+    def _needs_timers(self, query: str) -> bool:
+        plugins_views = (select for name, select in self._short_names() if name != timers.VIEW)
+        return timers.is_named_in([query, *plugins_views])
+
+    async def _load_timers(self, database: AnyDatabase) -> None:
+        machine = self._machine
+        generation, describer = machine.generation, timers.TimerDescriber(machine)
+        view = machine.tables.freeze([machine.tables[name] for name in timers.CLOCK_OF_TABLE])
+
+        def load(rows: Sequence[Any], is_first: bool, is_last: bool) -> None:
+            database.load_timers(describer.lines(rows), is_first, is_last)
+
+        try:
+            await self._run(partial(load, (), True, False))
+            for rows in view.rows(ROWS_A_LOAD):
+                await self._run(partial(load, rows, False, False))
+                self._must_be_at(generation)
+            await self._run(partial(load, (), False, True))
+        finally:
+            view.close()
 
     def _must_be_at(self, generation: int) -> None:
         if self._machine.generation != generation or self._machine.is_discarded:

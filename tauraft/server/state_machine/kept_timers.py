@@ -30,6 +30,13 @@ MAX_RETRIED: Final = 5_000  # by one command
 _log: Final = get_logger("tauraft.plugins")
 
 
+def why_set_aside(deadline_ns: int) -> str:
+    """Return why a due timer was moved to this deadline on the cluster clock, or "" if the deadline is a real one."""
+    if deadline_ns == END:
+        return "postponed"  # its plugin is suspended or is being migrated
+    return "failed" if deadline_ns >= FAILED_NS else "unreadable" if deadline_ns >= KEPT_NS else ""
+
+
 class KeptTimers:
     """Its results depend on this process's code, so only a leader that prepares an entry may change the state with it."""
 

@@ -247,6 +247,14 @@ def test_a_plugins_page_action_and_tables_are_served(operator: Visitor, cluster:
     assert "visits" in operator.see("tables", name="acme_counter_counts", part="history")
 
 
+def test_a_plugins_page_lists_its_pending_timers(reader: Visitor, cluster: tauraft.Cluster) -> None:
+    cluster.kv.put("soon", b"", ttl=600)
+    assert "Pending timers" in reader.see("tables", name="tauraft.kv")
+    assert ">key/soon</td>" in reader.see("tables", name="tauraft.kv", part="timers")
+    assert "No timer is set." in reader.see("tables", name="acme.counter", part="timers")
+    cluster.kv.delete("soon")
+
+
 def test_the_tables_of_a_plugin_come_before_the_bundled_ones(reader: Visitor, cluster: tauraft.Cluster) -> None:
     assert cluster.tables()[0].fsm == "acme.counter"
     text = reader.see("tables")

@@ -103,7 +103,7 @@ def test_a_command_that_overtakes_an_overdue_timer_loses_no_tick(change: str) ->
 
 
 def test_no_timer_fires_in_the_entry_that_logs_the_present() -> None:
-    replica = Harness(Cron)
+    replica = Harness(Cron, level=levels.CATCHES_UP)
     declare(replica, misfire="skip")
     replica.wall_ns += 10 * SECOND_NS
     replica.system(CatchUp(replica.wall_ns + 8 * SECOND_NS, BUNDLED))
