@@ -2,7 +2,7 @@
 
 Libraries are configured with an address rather than an object, and they create many backends from one address without
 closing them. All users of one address in a process therefore share one cluster object, which is closed when the process
-exits. A forked process gets its own.
+exits. A forked process gets its own. In Django's tests, every address leads to a cluster in memory.
 
     tauraft:///app                 join /raft/app as a member, with the options from the environment and tauraft.toml
     tauraft:///app?data_dir=/var/lib/app/tauraft&expect=3
@@ -22,6 +22,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import tauraft
+from tauraft.handle import is_in_django_tests
 from tauraft.util.user_input import boolean, clean, listed, seconds, whole
 from tauraft.util.waits import wait_in_steps
 
@@ -125,13 +126,13 @@ class Address:
     def make(self, **more: Any) -> AnyCluster:
         """Create an unstarted ``Cluster`` or ``Client``. ``more`` gives defaults for options that the address omits."""
         options = {**more, **self.options}
-        if self.nodes:
+        if self.nodes and not is_in_django_tests():
             return tauraft.Client(self.namespace, self.nodes, **options)
         return tauraft.Cluster(self.namespace, **options)
 
     def make_async(self) -> tauraft.AsyncCluster | tauraft.AsyncClient:
         """Create an unstarted ``AsyncCluster`` or ``AsyncClient`` for this address."""
-        if self.nodes:
+        if self.nodes and not is_in_django_tests():
             return tauraft.AsyncClient(self.namespace, self.nodes, **self.options)
         return tauraft.AsyncCluster(self.namespace, **self.options)
 
@@ -180,7 +181,7 @@ class _Shared:
             self._cluster.close()
 
 
-_shared: dict[tuple[int, str], _Shared] = {}
+_shared: dict[tuple[int, str, bool], _Shared] = {}
 _making = threading.Lock()
 _process = os.getpid()
 
@@ -207,7 +208,7 @@ def cluster_at(uri: str) -> AnyCluster:
     """
     if os.getpid() != _process:
         _unlocked()  # forked by C code, such as uWSGI, which does not run Python's fork hooks
-    key = os.getpid(), uri
+    key = os.getpid(), uri, is_in_django_tests()  # a project's own test script may have opened the real cluster first
     with _making:
         shared = _shared.get(key)
         if shared is None or shared.has_failed:

@@ -28,6 +28,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from tauraft.client.watch import Frame, RowChange, State
+from tauraft.config.django_tests import is_in_django_tests
 from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, is_lazy, must_have_run
 from tauraft.engine.bridge import Work
 from tauraft.engine.failures import in_words
@@ -82,7 +83,7 @@ __all__ = [
     "With", "Work", "as_bytes", "as_seconds", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
     "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
     "parse_seconds", "Acquisitions", "Supervisor", "despite_lost_holds", "ApplicationPhase", "ApplicationWork",
-    "AsyncApplicationWork", "is_lazy",
+    "AsyncApplicationWork", "is_lazy", "is_in_django_tests",
 ]  # fmt: skip
 
 

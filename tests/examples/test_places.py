@@ -212,7 +212,7 @@ def test_django_tests_have_a_cluster_in_memory_in_each_process(tmp_path: Path, p
     (tmp_path / "conf.py").write_text(SETTINGS)
     said = subprocess.run(
         [sys.executable, "-m", "django", "test", "--settings=conf", f"--parallel={processes}"],
-        cwd=tmp_path, env=environment(tmp_path, TAURAFT_STORAGE="memory"), capture_output=True, text=True, timeout=PATIENCE_S,
+        cwd=tmp_path, env=environment(tmp_path), capture_output=True, text=True, timeout=PATIENCE_S,
     )  # fmt: skip
     assert said.returncode == 0 and "Ran 3 tests" in said.stderr, said.stderr
 

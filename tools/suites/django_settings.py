@@ -2,6 +2,8 @@
 
 import os
 
+os.environ["TAURAFT_STORAGE"] = "segment"  # the suite must use the real nodes that were started for it
+
 SECRET_KEY = "suite"
 TEST_RUNNER = "tools.suites.known_runner.Runner"
 TAURAFT = os.environ["SUITE_URI"]
