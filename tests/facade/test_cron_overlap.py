@@ -11,8 +11,8 @@ import pytest
 
 import tauraft
 from tauraft_plugins.cron.fsm import Cron
-from tauraft_primitives.cron import _blocking_runs, runs
-from tests.facade.facades import blocking
+from tauraft_primitives.cron import runs
+from tests.facade.facades import awaited, blocking, end_session
 from tests.facade.inspection import states
 from tests.polling import until, wait_until
 from tests.server.service.machine_replica import MachineHost
@@ -57,17 +57,17 @@ def cancel_and_trigger(cluster: Any, job: Stubborn, **options: Any) -> None:
     cluster.schedules.trigger("job")
 
 
+def is_held_back(cluster: Any) -> bool:
+    return "is still running in process" in (cluster.schedules.get("job").problem or "")
+
+
 @pytest.mark.parametrize("overlap", ["forbid", "queue_one"])
-def test_a_run_fails_if_the_thread_of_a_cancelled_one_does_not_end(
-    cluster: Any, job: Stubborn, monkeypatch: pytest.MonkeyPatch, overlap: str
-) -> None:
-    """Covers: SAFETY 59."""
-    monkeypatch.setattr(_blocking_runs, "MAX_OVERLAP_WAIT_S", 0.1)
+def test_a_run_begins_when_the_thread_of_a_cancelled_one_has_ended(cluster: Any, job: Stubborn, overlap: str) -> None:
     cancel_and_trigger(cluster, job, overlap=overlap)
-    wait_until(lambda: states(cluster)[0] == "FAILED" or len(job.active_at_starts) > 1)
+    assert is_held_back(cluster)
     job.may_end.set()
-    assert job.active_at_starts == [1]
-    assert REFUSAL in cluster.schedules.history("job")[0].error
+    wait_until(lambda: states(cluster) == ["OK", "LOST"])
+    assert job.active_at_starts == [1, 1]
 
 
 @pytest.mark.parametrize("overlap", ["allow", "replace"])
@@ -77,16 +77,40 @@ def test_a_job_that_permits_overlaps_does_not_wait_for_its_thread(cluster: Any, 
     job.may_end.set()
 
 
-def test_the_retry_after_a_timeout_begins_when_the_thread_has_ended(cluster: Any, job: Stubborn) -> None:
-    cluster.cron("@yearly", name="job", run_now=True, timeout=0.5, retries=1, backoff=0)(job)
-    wait_until(lambda: [row.attempts for row in cluster.schedules.history("job")] == [2], "the retry is assigned")
-    assert not job.may_end.wait(0.6)  # the wait must not use up the retry's timeout
-    job.may_end.set()
-    wait_until(lambda: states(cluster) == ["OK"])
+def test_an_async_cluster_reports_a_timed_out_run_only_when_its_thread_has_ended(job: Stubborn) -> None:
+    """Covers: SAFETY 59."""
+
+    async def story() -> None:
+        async with awaited(MachineHost([Cron])) as cluster:
+            cluster.cron("@yearly", name="job", run_now=True, timeout=0.5, retries=1, backoff=0)(job)
+            while "is still running in process" not in ((await cluster.schedules.get("job")).problem or ""):
+                assert [row.attempts for row in await cluster.schedules.history("job")] != [2]
+                await anyio.sleep(0.01)
+            job.may_end.set()
+            await until(lambda: len(job.active_at_starts) == 2)
+
+    anyio.run(story)
+    assert job.active_at_starts == [1, 1]
+
+
+def test_the_repeat_after_a_lost_session_begins_when_the_thread_has_ended(job: Stubborn) -> None:
+    def sees_the_loss_and_goes_on(tick: tauraft.Tick) -> None:
+        tick.lost.add_callback(lambda: None)
+        job(tick)
+
+    with blocking(host := MachineHost([Cron])) as cluster:
+        cluster.cron("@yearly", name="job", run_now=True)(sees_the_loss_and_goes_on)
+        wait_until(lambda: job.active_at_starts)
+        end_session(host, cluster)
+        wait_until(lambda: not cluster.session.lost.is_set() and cluster.schedules.history("job")[0].attempts == 2)
+        assert not job.may_end.wait(0.3)  # the repeat would have begun by now
+        job.may_end.set()
+        wait_until(lambda: states(cluster) == ["OK"])
     assert job.active_at_starts == [1, 1]
 
 
 def test_a_restarted_async_cluster_remembers_its_threads(job: Stubborn, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Covers: SAFETY 59."""
     monkeypatch.setattr(runs, "MAX_OVERLAP_WAIT_S", 0.1)
 
     async def story() -> str | None:

@@ -229,8 +229,9 @@ class Attempt:
         try:
             with guard, self._ending_waits(tick):
                 Calls.in_background(self._noting_thread(function), tick)
-            # The cancellation of this task does not reach a thread, which may still have a result.
-            while self.is_in_thread and self.may_count_late and not self.is_overdue:
+            # The cancellation of this task does not reach a thread, which may still have a result. Within its
+            # session, the run's report also tells the cluster that the thread has ended (SAFETY 59).
+            while self.is_in_thread and (self._has_its_session() or (self.may_count_late and not self.is_overdue)):
                 self._tasks.pause(POLL_S)
         finally:
             has_raised = self._raised is not None  # read once, because the thread may still be running

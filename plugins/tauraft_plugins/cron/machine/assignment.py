@@ -73,7 +73,7 @@ class Assignment(Overlaps):
         first = next(self.pending.under(job), None)
         if first is None or (row.policy.overlap != "allow" and has_rows(self.live, job)):
             return None
-        return first[0][1], first[1]
+        return None if self._awaits_left_over(job, row) else (first[0][1], first[1])
 
     def _block(self, job: str, row: JobRow, order: int) -> None:
         if not row.plan.function:

@@ -73,7 +73,9 @@ class Reports(Assignment):
     def _described(self, job: str, row: JobRow) -> Described:
         health = self._health_of(job, row)
         problem = (
-            (self._why_deferred(job) or health.problem or None) if self._has_eligible_runner(job, row) else NO_PROCESS
+            (self._why_deferred(job, row) or health.problem or None)
+            if self._has_eligible_runner(job, row)
+            else NO_PROCESS
         )
         info = replace(
             self._info(job, row, self.stands.get(job) or Stand(0, 0, is_paused=True)),
@@ -84,8 +86,15 @@ class Reports(Assignment):
         )
         return Described(info, row.plan, row.revision)
 
-    def _why_deferred(self, job: str) -> str:
-        """Return why the repeat of the job's oldest live tick waits, or ""."""
+    def _why_deferred(self, job: str, row: JobRow) -> str:
+        """Return why the job's next run, or the repeat of its oldest live tick, waits, or ""."""
+        if self._awaits_left_over(job, row) and has_rows(self.pending, job):
+            runner = self.runners.get(next(self.left_over.under(job))[1].session)
+            where = "" if runner is None else f" in process {runner.owner.pid} on {runner.owner.host}"
+            return (
+                f"a run waits, because an earlier one was told to stop and is still running{where}; if it hangs, restart "
+                'that process, and declare the function with process="spawn"'
+            )
         silence = next((self.silences.get(order) for (_, order), _ in self.live.under(job)), None)
         return f"a run {silence.problem}" if silence is not None and silence.problem else ""
 
@@ -110,7 +119,7 @@ class Reports(Assignment):
                 health, function, run_on = self._health_of(job, row), row.plan.function, row.policy.run_on
                 is_served = has_process(function or job, run_on, bool(function))
                 if health.problem or not is_served:
-                    outcomes = self._why_deferred(job) or health.problem, health.failures, health.succeeded
+                    outcomes = self._why_deferred(job, row) or health.problem, health.failures, health.succeeded
                     declarer = str(row.who) if row.who.host else ""
                     found.append(TroubledJob(job, function, run_on, is_served, *outcomes, declarer))
         sizes = (

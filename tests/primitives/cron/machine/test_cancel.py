@@ -11,7 +11,11 @@ from tauraft_primitives.cron.messages import (
     Begin,
     Cancel,
     Delete,
+    Finish,
+    GiveBack,
     Pause,
+    Report,
+    Result,
     Stopped,
     Supervise,
     Trigger,
@@ -41,7 +45,42 @@ def test_a_cancelled_run_loses_its_token_at_once_but_keeps_its_place_until_its_p
     assert not runner.has_one
     done(runner.session.run(Stopped(assigned.token)))
     assert states(replica) == ["LOST cancelled", "FIRED"]
+    runner.finish(assigned, "stopped")
     assert runner.has_one
+
+
+@pytest.mark.parametrize("stop", ["timeout", "cancellation"])
+@pytest.mark.parametrize("end", ["finish", "report", "give back", "supervise", "session"])
+def test_no_process_gets_the_next_run_until_the_function_of_a_stopped_run_has_ended(stop, end):
+    """Covers: SAFETY 59."""
+    replica, runner, assigned = running(timeout=1)
+    other, token = Runner(replica, "job"), assigned.token
+    if stop == "timeout":
+        replica.advance(1)
+    else:
+        done(replica.open().run(Cancel("job")))
+        done(runner.session.run(Stopped(token)))
+    done(replica.open().run(Trigger("job")))
+    assert not runner.has_one and not other.has_one
+    assert (
+        "is still running in process" in replica.fsm(Cron)._described("job", replica.fsm(Cron).jobs["job"]).job.problem
+    )
+    if end == "session":
+        runner.session.end()
+    else:
+        result = Result("job", assigned.scheduled_at, token)
+        commands = {"finish": Finish(token), "report": Report((result,)), "give back": GiveBack(token)}
+        done(runner.session.run(commands.get(end, Supervise(token, None))))
+    assert runner.has_one or other.has_one
+    assert states(replica)[0] in ("FAILED", "LOST cancelled")
+
+
+def test_only_its_own_process_can_report_the_end_of_a_stopped_function():
+    replica, runner, assigned = running(timeout=1, retries=1, backoff=0)
+    replica.advance(2)
+    with pytest.raises(errors.NotHolder):
+        done(replica.open().run(Finish(assigned.token)))
+    assert not runner.has_one
 
 
 def test_a_cancelled_child_process_keeps_its_place_until_it_has_ended():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -318,8 +319,8 @@ def test_a_run_past_its_time_out_has_failed_and_cannot_finish() -> None:
     replica.advance(5)
     (row,) = rows(replica)
     assert (row.state, row.error) == ("FAILED", "TimeoutError: it ran longer than 5 s")
-    with pytest.raises(errors.NotHolder):
-        runner.finish(assigned)
+    runner.finish(assigned)
+    assert rows(replica) == [row]
 
 
 @pytest.mark.parametrize("change", ["deleted", "without a timeout"])
@@ -338,8 +339,9 @@ def test_a_run_ends_at_the_timeout_it_began_with_whatever_becomes_of_its_job(cha
     assert (ended.state, ended.error) == (
         "FAILED", "TimeoutError: it ran longer than its job allowed when it began",
     )  # fmt: skip
-    with pytest.raises(errors.NotHolder):
+    with pytest.raises(errors.NotHolder) if change == "deleted" else nullcontext():
         runner.finish(assigned)
+    assert rows(replica)[0] == ended
 
 
 # ---- overlap ----

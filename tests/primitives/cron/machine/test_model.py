@@ -56,6 +56,7 @@ class ModelTick:
     due: int | None = None  # when the backoff or the timeout ends, in microseconds
     reason: str | None = None
     is_cut_off: bool = False  # whether it awaits the repeat of an attempt whose session was lost
+    is_orphan: bool = False  # whether its job was deleted, even if another job has taken the name; from level 4 on
     doubts: list[ModelTick] = field(default_factory=list)  # the ticks that wait for a sign of life from its run
 
     @property
@@ -90,6 +91,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         self.runners = [self.new_runner() for _ in range(3)]
         self.line: list[ModelRunner] = []  # the runners that wait for a tick, in order
         self.tokens: list[tuple[int, ModelRunner]] = []
+        self.left_over: dict[int, tuple[str, SessionOf | None]] = {}  # the runs that have timed out, by token
         self.durations = 0
 
     @property
@@ -205,12 +207,17 @@ class CronAgainstModel(RuleBasedStateMachine):
             else:
                 self.write(job, at, "SKIPPED", "misfire")
 
+    def is_exclusive(self, job: str) -> bool:
+        return job in self.jobs and self.jobs[job].policy.overlap in ("forbid", "queue_one")
+
     def settle(self, first: str = "a") -> None:
         for job in sorted(self.jobs, key=lambda job: (job != first, job)):
             while self.line:
                 pending = self.of(job, "pending")
                 allowed = self.jobs[job].policy.overlap == "allow"
                 if not pending or (self.of(job, "held", "resting") and not allowed):
+                    break
+                if self.is_exclusive(job) and any(name == job for name, _ in self.left_over.values()):
                     break
                 tick, runner = pending[0], self.line.pop(0)
                 tick.where, tick.attempts, tick.session, tick.given_by = (
@@ -232,7 +239,7 @@ class CronAgainstModel(RuleBasedStateMachine):
 
     def back(self, tick: ModelTick) -> None:
         tick.state, tick.where, tick.session, tick.token, tick.due = "FIRED", "pending", None, 0, None
-        if tick.job not in self.jobs:
+        if tick.job not in self.jobs or tick.is_orphan:
             self.end(tick, "LOST" if tick.began else "SKIPPED", "deleted")
 
     def not_begun(self, tick: ModelTick) -> None:
@@ -245,7 +252,10 @@ class CronAgainstModel(RuleBasedStateMachine):
         self.run_ends(tick)
         tick.failures += 1
         tick.token = 0
-        if job is not None and tick.failures <= job.policy.retries:
+        has_retries = job is not None and tick.failures <= job.policy.retries
+        if has_retries and tick.is_orphan:
+            self.end(tick, "FAILED", "deleted")
+        elif job is not None and has_retries:
             delay = job.policy.backoff * 2 ** (tick.failures - 1)
             tick.state, tick.where, tick.session = "FIRED", "resting", None
             tick.due = self.replica.now_ns // 1_000 + int(delay * 1_000_000)
@@ -325,6 +335,10 @@ class CronAgainstModel(RuleBasedStateMachine):
             return
         tick = self.held_by(token, runner)
         reply = runner.session.run(commands[how])
+        if token in self.left_over and how != "start":
+            assert reply.value is None
+            self.settle(self.left_over.pop(token)[0])
+            return
         if tick is None:
             with pytest.raises(errors.NotHolder):
                 _ = reply.value
@@ -354,6 +368,8 @@ class CronAgainstModel(RuleBasedStateMachine):
         for tick in sorted(held, key=lambda tick: tick.token):
             self.lost(tick) if tick.state == "RUNNING" else self.not_begun(tick)
             self.settle()
+        for token in sorted(token for token, (_, session) in self.left_over.items() if session is gone.session):
+            self.settle(self.left_over.pop(token)[0])
 
     @precondition(lambda self: any(tick.doubts for tick in self.ticks))
     @rule(place=st.integers(0, 2))
@@ -421,6 +437,8 @@ class CronAgainstModel(RuleBasedStateMachine):
             if tick.where == "resting":
                 self.back(tick)
             elif self.level > 1 or (tick.job in self.jobs and self.jobs[tick.job].policy.timeout is not None):
+                if self.level >= 8 and self.is_exclusive(tick.job):
+                    self.left_over[tick.token] = tick.job, tick.session
                 self.failed(tick)
             self.settle()
         while (coming := next(iter(self.comings()), None)) is not None and coming[0] <= self.now:
@@ -463,6 +481,8 @@ class CronAgainstModel(RuleBasedStateMachine):
             self.end(tick, "LOST" if tick.began else "SKIPPED", "deleted")
         for tick in self.of(name, "resting"):
             self.end(tick, "FAILED", "deleted")
+        for tick in self.of(name, "held"):
+            tick.is_orphan = self.level >= 4
 
     @rule()
     def snapshot(self) -> None:

@@ -118,6 +118,9 @@ class CronLog:
             self._check_run(old, new, session, changes)
             if new is not None and old is None:
                 self._check_limit(token, new)
+                is_exclusive = (row := self._row(new.job)) and row.policy.overlap in ("forbid", "queue_one")
+                earlier = [key for key in self._cron.left_over if key[0] == new.job and not new.is_for_all]
+                require(not (is_exclusive and earlier), "a run was assigned beside a function that goes on", new)
             if new is not None and new.is_started and not new.is_for_all:
                 self._last_begun[new.order] = token
         if self._level >= LEVEL:

@@ -100,6 +100,8 @@ def _check_ticks(cron: Any, timers: set[str]) -> None:
     _within("timeouts", map(int, _timers(timers, "run")), cron.runs)
     _within("grace timers", map(int, _timers(timers, "grace")), (order for _, order in unfinished))
     _within("graces", cron.graces, (order for _, order in unfinished))
+    left_over = (((run.session, token), job) for (job, token), run in cron.left_over.items())
+    _same("left_over_in", cron.left_over_in.items(), left_over)
     _within("doubted_runs", (key[:2] for key in cron.doubted_runs), cron.by_session)
     retries = [tuple(map(int, key.split("/"))) for key in _timers(timers, "again")]
     parts = Counter(order for order, _ in cron.runs_of) + Counter(order for _, order in cron.owed)
@@ -151,6 +153,7 @@ def _check_sessions(cron: Any, machine: Machine) -> None:
     sessions = {session.id: session for session in machine.sessions}
     _within("runners", cron.runners, sessions)
     _within("by_session", (session for session, _ in cron.by_session), sessions)
+    _within("left_over_in", (session for session, _ in cron.left_over_in), sessions)
     _within("subscriptions", (session for session, _ in cron.subscriptions), sessions)
     waits = [(number, sequence) for number, session in sessions.items() for sequence in session.tickets]
     for name in ("waiting", "stops", "cancel_listeners", "failure_listeners"):
@@ -163,6 +166,8 @@ def _check_waiting_ticks(cron: Any) -> None:
     for job in {job for job, _ in cron.pending}:
         row = cron.jobs.get(job) or cron.schedules[job]
         if row.policy.overlap != "allow" and any(other == job for other, _ in cron.live):
+            continue
+        if row.policy.overlap in ("forbid", "queue_one") and any(other == job for other, _ in cron.left_over):
             continue
         require(job in cron.stuck or job in cron.backlog_of, "no process will ever look for a pending tick", job)
         function, run_on = row.plan.function or job, row.policy.run_on
