@@ -230,6 +230,21 @@ class AsyncPrimitives(AsyncWith):
         if job_process.is_importing:
             vars(self).pop("_caller", None)  # the module has only prepared something, and its job may need the object
 
+    async def wait_until_stopped(self) -> None:
+        """Wait until this object is closed. If it stops because of an error, such as its node's disk failure, raise it.
+
+        A client does not stop when it loses its connection, because it keeps reconnecting.
+
+        Raises ``Shutdown`` if the final backup has failed, which ``close()`` only logs. You may call this after the close.
+        """
+        lifecycle = self._caller.lifecycle
+        lifecycle.must_be_own()
+        if self._caller.host is None:
+            raise errors.Shutdown("this object is not started yet: use `with`, or call start()")
+        await AsyncSignal(lifecycle.has_stopped).wait()
+        if (failure := lifecycle.failure or self._caller.backup_failure) is not None:
+            raise failure
+
     async def _before_session_ends(self) -> None:
         """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
 

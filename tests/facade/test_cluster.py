@@ -236,16 +236,19 @@ def test_a_start_raises_when_another_thread_closes_the_object_meanwhile(tmp_path
                 start.result()
 
 
-def test_wait_until_stopped_returns_on_close_and_raises_on_failure(host: NodeHost) -> None:
+@pytest.mark.parametrize("kind", [Cluster, Client])
+def test_wait_until_stopped_returns_on_close_and_raises_on_failure(
+    host: NodeHost, kind: type[Cluster | Client]
+) -> None:
     with ThreadPoolExecutor(1) as pool:
-        cluster = Cluster(NAMESPACE, _open_host=host.open)
+        cluster = kind(NAMESPACE, _open_host=host.open)
         with pytest.raises(errors.Shutdown):
             cluster.wait_until_stopped()
         cluster.start(5)
         waiting = pool.submit(cluster.wait_until_stopped)
         cluster.close()
         waiting.result(5)
-        broken = Cluster(NAMESPACE, _open_host=NodeHost([KeyValue, Locks]).open).start(5)
+        broken = kind(NAMESPACE, _open_host=NodeHost([KeyValue, Locks]).open).start(5)
         waiting = pool.submit(broken.wait_until_stopped)
         failure = errors.DataDirectoryError("the disk is gone")
         broken._caller.engine.post(lambda _: broken._caller._served(None, failure), None)
