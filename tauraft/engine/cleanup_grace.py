@@ -23,6 +23,7 @@ import anyio
 CLEANUP_S: Final = 5.0
 # anyio recognizes its cancellations by the start of their message. While the shield hides the block's scope, any
 # cancelled scope inside it, such as that of a task group, would take the block's cancellation for its own and swallow it.
+# That happens with anyio 4.10. By 4.16, anyio also counts the task's cancellations, which prevents it.
 _DISGUISE: Final = "A hold was lost. "
 
 # The graces that are watching each task. There are several if nested blocks are lost together.
