@@ -100,7 +100,10 @@ async def after_a_task_group_of_anyio(steps):
     try:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(with_a_shield, [])
-            await forever()
+            try:
+                await forever()
+            finally:
+                asyncio.current_task().uncancel()  # older versions of anyio ignore this count
         steps.append("the task group has swallowed the cancellation")
     finally:
         await clean_up(steps)
@@ -161,7 +164,7 @@ async def test_the_cleanup_of_a_lost_block_finishes(body):
 
 @pytest.mark.parametrize("in_child", [False, True])
 @pytest.mark.parametrize("cleans_up", [False, True])
-async def test_a_block_that_swallows_its_cancellation_is_cancelled_at_its_next_await(cleans_up, in_child):
+async def test_a_block_that_swallows_its_cancellation_is_cancelled_at_its_next_await(cleans_up, in_child, monkeypatch):
     async def poll(steps):
         try:
             await (serve([]) if cleans_up else forever())
@@ -170,7 +173,9 @@ async def test_a_block_that_swallows_its_cancellation_is_cancelled_at_its_next_a
         await asyncio.sleep(0)
         steps.append("polled")
 
-    assert await steps_of_lost(lambda steps: asyncio.create_task(poll(steps)) if in_child else poll(steps)) == []
+    monkeypatch.setattr(cleanup_grace, "CLEANUP_S", 600)
+    async with asyncio.timeout(5):
+        assert await steps_of_lost(lambda steps: asyncio.create_task(poll(steps)) if in_child else poll(steps)) == []
 
 
 async def test_a_loop_that_catches_every_cancellation_gets_only_one_grace():
