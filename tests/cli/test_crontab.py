@@ -74,9 +74,9 @@ def test_the_advice_for_a_program_outside_the_path_works(
     assert check(f"PATH=/bin\n{line}", "--keep-env")[2].endswith("to a line PATH= above\n")
 
 
-def test_only_the_json_has_the_zone_of_an_interval(check: Check) -> None:
-    text = "CRON_TZ=Asia/Tokyo\n@every 1d true\n@daily false\n"
-    assert re.findall(r"line \d, (.*)", check(text)[1]) == ["@every 1d", "@daily Asia/Tokyo"]
+def test_only_the_json_has_the_zone_of_a_short_interval(check: Check) -> None:
+    text = "CRON_TZ=Asia/Tokyo\n@every 1h true\n@every 1d false\n"
+    assert re.findall(r"line \d, (.*)", check(text)[1]) == ["@every 1h", "@every 1d Asia/Tokyo"]
     assert [job["timezone"] for job in json.loads(check(text, "--json")[1])["jobs"]] == ["Asia/Tokyo"] * 2
 
 
@@ -127,6 +127,7 @@ class Runner:
         self.stdout, self.stderr = file.parent / "stdout", file.parent / "stderr"
         env = shell.environment | {
             "OUTER": "outer",
+            "TZ": "UTC",
             "TAURAFT_PRESET": "local",
             "TAURAFT_SHUTDOWN_TIMEOUT": str(shutdown_s),
         }

@@ -77,7 +77,7 @@ class Deployment:
         }
         (home / "records").touch()
         command = shlex.join([sys.executable, str(APP / "records.py"), "command"])
-        (home / "crontab").write_text(f"HOME={home}\n0 2 29 2 * {command}\n")
+        (home / "crontab").write_text(f"CRON_TZ=UTC\nHOME={home}\n0 2 29 2 * {command}\n")
 
     def start(self, name: str) -> list[subprocess.Popen[bytes]]:
         for command in self._host.commands:

@@ -138,7 +138,7 @@ def test_a_bad_spec_names_its_field_before_anything_is_sent(
         ("grace", -1, errors.InvalidArgument),
         ("jitter", float("nan"), errors.InvalidArgument),
         ("run_on", "", errors.InvalidArgument),
-        ("timezone", None, TypeError),
+        ("timezone", 1, TypeError),
     ],
 )
 def test_a_bad_option_is_named_before_anything_is_sent(

@@ -181,6 +181,14 @@ def test_a_client_that_may_not_run_a_function_cannot_report_its_runs(
     assert payroll.submit(report) == ()
 
 
+def test_the_rules_of_time_zones_need_the_permission_to_put_any_job(
+    payroll: MemoryCluster, deny_list: DenyList
+) -> None:
+    deny_list.refused = {("Put", "")}
+    with pytest.raises(Refused, match="tauraft_authorize"):
+        payroll.submit(cron.UpdateZones())
+
+
 @pytest.mark.parametrize(
     ("refused", "call"),
     [

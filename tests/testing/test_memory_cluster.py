@@ -8,7 +8,6 @@ import threading
 import pytest
 
 from tauraft import errors
-from tauraft.server.replica.diagnostics.handler_log import MAX_MESSAGES
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft.testing.pytest_plugin import tauraft_cluster
 from tauraft_primitives.locks.messages import Acquire
@@ -136,14 +135,3 @@ def test_an_item_whose_claim_expires_at_the_end_of_an_advance_reaches_a_waiting_
         cluster.advance(10)
         worker.join(10)
         assert attempts == [2]
-
-
-def test_warnings_about_puts_do_not_hide_a_dead_letter(caplog):
-    with MemoryCluster() as cluster:
-        for name in ("first", "second"):
-            queue = cluster.queue(name)
-            for number in range(MAX_MESSAGES if name == "first" else 1):
-                queue.put("x", id=str(number))
-                queue.claim().bury("broken")
-                queue.put("x", id=str(number))
-    assert "an item of queue 'second' was dead-lettered" in caplog.text

@@ -16,10 +16,10 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 
 
 def job_in_words(job: JobInfo) -> str:
-    from tauraft_primitives.cron.specs import as_interval
+    from tauraft_primitives.cron.specs import ignores_zone
 
     when = "paused" if job.paused else "never again" if job.next_at is None else f"next at {in_utc(job.next_at)}"
-    zone = "" if job.timezone == "UTC" or as_interval(job.spec or "") else f" {job.timezone}"
+    zone = "" if job.timezone == "UTC" or ignores_zone(job.spec or "") else f" {job.timezone}"
     return f"{job.name}: {job.spec}{zone}, {when}"
 
 

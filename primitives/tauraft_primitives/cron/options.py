@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import replace
-from datetime import datetime, timedelta, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final, TypedDict
 
 from tauraft import errors
@@ -33,6 +33,7 @@ from tauraft_primitives.cron.messages import (
 from tauraft_primitives.cron.specs import read_spec
 
 MAX_DEPTH: Final = 32
+PRESENT: Final = timedelta(minutes=1)
 
 
 class Changes(TypedDict, total=False):
@@ -61,6 +62,20 @@ def plan_of(function: str | None, args: Mapping[str, Any] | None, start: datetim
     """Validate these options of a job, and return them as a ``Plan``."""
     name = "" if function is None else check_name(function, "function")
     return Plan(name, _as_json(args), optional_micros(start, "start"), optional_micros(end, "end"))
+
+
+def is_present(start: datetime | None) -> bool:
+    """Return whether ``start`` is so close to the present that the program has probably computed it from its clock."""
+    return start is not None and abs(start - datetime.now(UTC)) < PRESENT  # noqa: TID251 - the program's own clock
+
+
+def with_stored_start(declare: Declare, stored: Described | None) -> Declare:
+    """Return ``declare`` with the earlier start of the ``stored`` job, if that has the same interval (SAFETY 152)."""
+    if stored is None or stored.plan.start_us is None or declare.plan.start_us is None:
+        return declare
+    if not declare.schedule.every_us or stored.job.spec != declare.schedule.text:
+        return declare
+    return replace(declare, plan=replace(declare.plan, start_us=min(stored.plan.start_us, declare.plan.start_us)))
 
 
 def put_command(name: str, schedule: Schedule, policy: Policy, plan: Plan, run_now: bool) -> Declare | Put:

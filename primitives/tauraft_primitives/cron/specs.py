@@ -33,6 +33,7 @@ from tauraft_primitives.cron.messages import (
     SECOND_US,
     Calendar,
     Schedule,
+    is_whole_days,
     micros,
 )
 from tauraft_primitives.cron.zone_names import zone_name
@@ -50,13 +51,15 @@ ALIASES: Final = {
 }
 
 
-def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
+def read_spec(spec: object, timezone: object = None, start: datetime | None = None) -> Schedule:
     """Parse a spec and a time zone, which is a name or a ``tzinfo``, into a ``Schedule``.
+
+    Without ``timezone``, an interval of whole days has the zone of ``start``, and anything else is in UTC.
 
     Parsing the ``text`` and ``timezone`` of the result gives the same result again. Raises ``InvalidSpec``, whose
     ``field`` names the invalid part, or ``TypeError``.
     """
-    name = _zone_name(timezone)
+    name = "UTC" if timezone is None else _zone_name(timezone)
     if isinstance(spec, datetime):
         return _single_run(spec, name)
     if isinstance(spec, timedelta):
@@ -68,7 +71,11 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
     check_name(spec, "spec")
     text = clean_text(spec)
     if every := as_interval(text):
-        return Schedule(text, every_us=_interval(every), timezone=name)
+        if not is_whole_days(every_us := _interval(every)):
+            return Schedule(text, every_us=every_us, timezone=name)
+        name = _zone_of_start(start) if timezone is None else name
+        rules, version = read_zone(name)
+        return Schedule(text, every_us=every_us, timezone=name, zone=rules, zone_version=version)
     if moment := re.fullmatch(r"(?:at\()?(\d{4}-\d\d-\d\d[^)]*)\)?", text):  # at(...) is from AWS
         return _single_run(_moment(moment[1]), name)
     calendar = _calendar(_alias(text) if text.startswith("@") else text)
@@ -77,10 +84,19 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
 
 
 def as_interval(text: str) -> str | None:
-    """Return a schedule's text in the form "@every ...", or None if it is no interval. An interval ignores its zone."""
+    """Return a schedule's text in the form "@every ...", or None if it is no interval."""
     if rate := re.fullmatch(r"rate ?\((.*)\)", text, re.IGNORECASE):  # from AWS
         return f"@every {rate[1].strip()}"
     return text if text.lower().startswith("@every") else None
+
+
+def ignores_zone(text: str) -> bool:
+    """Return whether a schedule's text is an interval that does not consist of whole days."""
+    every = as_interval(text)
+    try:
+        return every is not None and not is_whole_days(_interval(every))
+    except InvalidSpec:  # an earlier release may have stored it
+        return True
 
 
 def read_zone(timezone: object) -> tuple[bytes, str]:
@@ -90,6 +106,22 @@ def read_zone(timezone: object) -> tuple[bytes, str]:
     """
     name = _zone_name(timezone)
     return (b"", "") if name == "UTC" else _rules(name)
+
+
+def tzdata_version() -> str:
+    """Return the release of the time zone database that this process has, such as "2026a"."""
+    return str(import_module("tzdata").IANA_VERSION)
+
+
+def _zone_of_start(start: datetime | None) -> str:
+    zone = start.tzinfo if isinstance(start, datetime) else None
+    if zone is None or zone.utcoffset(None) is not None:
+        return "UTC"  # at a fixed offset, each day has 24 hours
+    try:
+        return zone_name(zone)
+    except ValueError as error:
+        message = f"an interval of whole days keeps the local time of its start, so pass timezone, because {error}"
+        raise _invalid("timezone", message, option="start") from None
 
 
 def _zone_name(timezone: object) -> str:
@@ -102,7 +134,7 @@ def _zone_name(timezone: object) -> str:
 @lru_cache(maxsize=256)
 def _rules(timezone: str) -> tuple[bytes, str]:
     data = files("tzdata").joinpath("zoneinfo", *timezone.split("/")).read_bytes()
-    return data, str(import_module("tzdata").IANA_VERSION)
+    return data, tzdata_version()
 
 
 def _single_run(at: datetime, timezone: str) -> Schedule:

@@ -553,7 +553,7 @@ class Primitives(With):
         spec: str | datetime | timedelta | None,
         *,
         name: str,
-        timezone: str | tzinfo = "UTC",
+        timezone: str | tzinfo | None = None,
         start: datetime | None = None,
         end: datetime | None = None,
         run_now: bool = False,
@@ -592,9 +592,11 @@ class Primitives(With):
           ``@every 30s``, a ``timedelta`` as an interval, or a ``datetime`` for a single run. None declares only the
           function, for ``schedules.put(name, ...)`` or ``schedules.put(..., function=name)``. A wrong spec raises
           ``InvalidSpec``, whose ``field`` names the wrong part.
-        - ``timezone`` is the zone of a cron line.
-        - ``start`` and ``end`` limit when runs are scheduled, and an interval is counted from ``start``. ``run_now``
-          adds one run when the job is first created.
+        - ``timezone`` is the zone of a cron line, or of an interval of whole days, which keeps its local time. The
+          default is UTC, or for such an interval the zone of ``start``.
+        - ``start`` and ``end`` limit when runs are scheduled, and an interval is counted from ``start``. If that is
+          within a minute of the present, as ``datetime.now(UTC)`` is, an existing interval keeps its earlier start.
+        - ``run_now`` adds one run when the job is first created.
         - ``process="spawn"`` runs the function in a new Python process, which is ended together with its own children
           if the run must stop. A function that cannot be imported raises ``InvalidArgument``.
         - ``on_failure`` is called with a ``TickRow`` when a run finally fails, is cut off or is skipped, or when no
@@ -604,7 +606,8 @@ class Primitives(With):
         - ``gap`` applies when daylight saving time skips the scheduled time. ``"run_after"`` runs the job right after
           the clocks change, and ``"skip"`` omits the run.
         - ``repeat`` applies when the scheduled time occurs twice. ``"first"`` runs the job once, and ``"both"`` twice.
-          Neither ``gap`` nor ``repeat`` affects ``@every``, or a schedule whose minute or hour starts with ``*``.
+          Neither ``gap`` nor ``repeat`` affects a schedule whose minute or hour starts with ``*``, or an interval that
+          does not consist of whole days.
         - ``run_on`` selects the process: ``leader``, ``any``, ``all``, or a ``label``. ``leader`` means a process that
           uses the Raft leader's data directory. If no such process has registered the job, another process runs it.
         - ``delivery`` says whether a tick runs again if its process is lost while running it.
@@ -619,7 +622,6 @@ class Primitives(With):
         """
         from tauraft_primitives.cron._blocking import Cron
         from tauraft_primitives.cron.messages import Policy
-        from tauraft_primitives.cron.options import plan_of
 
         policy = Policy(
             run_on=run_on,
@@ -634,9 +636,8 @@ class Primitives(With):
             gap=gap,
             repeat=repeat,
         )
-        plan = plan_of(None, None, start, end)
         return self.background(Cron).job(
-            spec, name, timezone, policy, plan, run_now=run_now, process=process, on_failure=on_failure,
+            spec, name, timezone, policy, start, end, run_now=run_now, process=process, on_failure=on_failure,
             concurrency=concurrency
         )  # fmt: skip
 

@@ -12,6 +12,7 @@
     endings      what follows the end of a run
     runs         the commands of a run, and cancelling
     firing       which ticks are due or skipped
+    zone_updates the rules of time zones, and moving jobs to newer ones
     jobs         the commands that manage jobs
     retention    the handler of a job's timer, and the end of one-off schedules
     serving      the commands that register a process

@@ -8,6 +8,7 @@ With daylight saving, a local time may not exist (a *gap*, in spring) or may occ
 job at fixed times of day, ``gap`` says whether a skipped time runs right after the gap or not at all, and ``repeat``
 says whether a repeated time runs once or twice. A job whose minute or hour begins with ``*`` runs whenever the local
 clock shows a matching time, so "every five minutes" stays every five minutes when daylight saving begins or ends.
+An interval of whole days that has a zone's rules counts as a job at a fixed time of day.
 
 Time zone rules come with the schedule (``Schedule.zone``), never from the operating system. ``zones.py`` parses them.
 """
@@ -23,6 +24,7 @@ from typing import Final
 
 from tauraft_plugins.cron.machine.zones import Zone
 from tauraft_primitives.cron.messages import (
+    DAY_US,
     LAST,
     LAST_MOMENT_US,
     LAST_WEEKDAY,
@@ -31,6 +33,7 @@ from tauraft_primitives.cron.messages import (
     Gap,
     Repeat,
     Schedule,
+    is_whole_days,
     micros,
     moment,
 )
@@ -41,14 +44,22 @@ ONE_HOUR: Final = timedelta(hours=1)
 MIDNIGHT: Final = time()
 FIRST_WINDOW_US: Final = 120 * SECOND_US
 FEW_TICKS: Final = 4
+HORIZON_INTERVALS: Final = 100  # no real zone skips this many local times of an interval in a row
 
 
-def next_tick(schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat: Repeat = "first") -> int | None:
-    """Return the first due time after ``after_us``, or None if there is none within the search horizon."""
+def next_tick(
+    schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat: Repeat = "first", start_us: int = 0
+) -> int | None:
+    """Return the first due time after ``after_us``, or None if there is none within the search horizon.
+
+    Local days are counted from ``start_us``. Any other interval is due at each of its multiples since 1970.
+    """
     if schedule.at_us is not None:
         return schedule.at_us if schedule.at_us > after_us else None
     if after_us >= LAST_MOMENT_US:
         return None
+    if counts_local_days(schedule):
+        return _next_local_day(schedule, after_us, gap, repeat, start_us)
     if schedule.every_us:
         following = (after_us // schedule.every_us + 1) * schedule.every_us
         return following if following <= LAST_MOMENT_US else None
@@ -57,12 +68,12 @@ def next_tick(schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat:
 
 
 def latest_tick(
-    schedule: Schedule, low_us: int, high_us: int, gap: Gap = "run_after", repeat: Repeat = "first"
+    schedule: Schedule, low_us: int, high_us: int, gap: Gap = "run_after", repeat: Repeat = "first", start_us: int = 0
 ) -> int | None:
     """Return the last due time in the range (``low_us``, ``high_us``], or None if there is none."""
 
     def first_after(moment_us: int) -> int | None:
-        found = next_tick(schedule, moment_us, gap, repeat)
+        found = next_tick(schedule, moment_us, gap, repeat, start_us)
         return found if found is not None and found <= high_us else None
 
     window = FIRST_WINDOW_US
@@ -85,6 +96,33 @@ def latest_tick(
     return tick
 
 
+def counts_local_days(schedule: Schedule) -> bool:
+    """Return whether ``schedule`` is an interval that keeps its local time of day."""
+    return bool(schedule.zone) and is_whole_days(schedule.every_us)
+
+
+def _next_local_day(schedule: Schedule, after_us: int, gap: Gap, repeat: Repeat, start_us: int) -> int | None:
+    if after_us < start_us:
+        return start_us  # also if that is the second occurrence of a repeated time
+    zone, every_us = zone_of(schedule.zone), schedule.every_us
+    clock = _LocalClock(zone, runs_after_gap=gap == "run_after", runs_twice=repeat == "both")
+    start = moment(start_us).astimezone(zone).replace(tzinfo=None, microsecond=0)
+    first = max(0, (after_us - start_us - 2 * DAY_US) // every_us)  # two UTC offsets differ by less than two days
+    for count in range(first, first + HORIZON_INTERVALS):
+        if start_us + count * every_us > LAST_MOMENT_US - 2 * DAY_US:
+            break
+        for second_us, is_real in clock.moments(start + timedelta(microseconds=count * every_us)):
+            if (at_us := second_us + (start_us % SECOND_US if is_real else 0)) > after_us:
+                return at_us
+    return None
+
+
+def same_local_time(at_us: int, old_rules: bytes, new_rules: bytes) -> int:
+    """Return the moment that has the same local time by ``new_rules`` as ``at_us`` has by ``old_rules``."""
+    old, new = (moment(at_us).astimezone(zone_of(rules)) for rules in (old_rules, new_rules))
+    return at_us if old.utcoffset() == new.utcoffset() else micros(old.replace(tzinfo=new.tzinfo))
+
+
 @lru_cache(maxsize=512)
 def zone_of(rules: bytes) -> tzinfo:
     """Return the time zone for this TZif data, or UTC if it is empty. Raises ``ValueError`` if it is invalid."""
@@ -100,8 +138,11 @@ class _Search:
     def __init__(self, calendar: Calendar, zone: tzinfo, gap: Gap, repeat: Repeat) -> None:
         self._calendar = calendar
         self._zone = zone
-        self._runs_after_gap = calendar.is_fixed and gap == "run_after"
-        self._runs_twice = not calendar.is_fixed or repeat == "both"
+        self._clock = _LocalClock(
+            zone,
+            runs_after_gap=calendar.is_fixed and gap == "run_after",
+            runs_twice=not calendar.is_fixed or repeat == "both",
+        )
         self._days_of: dict[tuple[int, int], list[int]] = {}
 
     def after(self, after_us: int) -> int | None:
@@ -177,8 +218,8 @@ class _Search:
 
         Return None if the zone's UTC offset changes between ``begin`` and ``end``, as it does for daylight saving.
         """
-        offset = self._offset(begin, 0)
-        is_steady = all(self._offset(at, fold) == offset for at, fold in ((begin, 1), (end, 0), (end, 1)))
+        offset = self._clock.offset(begin, 0)
+        is_steady = all(self._clock.offset(at, fold) == offset for at, fold in ((begin, 1), (end, 0), (end, 1)))
         return _utc_us(begin, offset) if is_steady else None
 
     @staticmethod
@@ -228,7 +269,7 @@ class _Search:
         of_minute = self._calendar.seconds
         for minute in self._calendar.minutes:
             # UTC offsets change only at whole minutes, so one conversion serves all seconds of a minute.
-            for minute_us, is_real in self._moments(begin.replace(minute=minute)):
+            for minute_us, is_real in self._clock.moments(begin.replace(minute=minute)):
                 if not is_real:
                     found.append(minute_us)
                     continue
@@ -237,7 +278,14 @@ class _Search:
                     found.append(minute_us + of_minute[left] * SECOND_US)
         return min((at for at in found if at > after_us), default=None)
 
-    def _moments(self, at: datetime) -> tuple[tuple[int, bool], ...]:
+
+class _LocalClock:
+    """Converts a zone's local times to UTC, with a job's options for the gaps and repeats of daylight saving."""
+
+    def __init__(self, zone: tzinfo, *, runs_after_gap: bool, runs_twice: bool) -> None:
+        self._zone, self._runs_after_gap, self._runs_twice = zone, runs_after_gap, runs_twice
+
+    def moments(self, at: datetime) -> tuple[tuple[int, bool], ...]:
         """Return the UTC times at which a job scheduled for the local time ``at`` runs.
 
         Each item is a pair ``(utc_us, is_real)``, where ``is_real`` says whether the local clock ever shows ``at``.
@@ -247,7 +295,7 @@ class _Search:
         - When the clocks jump forward over ``at``, the result is empty. With ``_runs_after_gap``, the job runs at the
           time of the jump instead, and ``is_real`` is False.
         """
-        before, behind = self._offset(at, 0), self._offset(at, 1)
+        before, behind = self.offset(at, 0), self.offset(at, 1)
         first = _utc_us(at, before)
         if before == behind:
             return ((first, True),)
@@ -265,7 +313,7 @@ class _Search:
                 low_us = middle
         return high_us
 
-    def _offset(self, at: datetime, fold: int) -> timedelta:
+    def offset(self, at: datetime, fold: int) -> timedelta:
         offset = self._zone.utcoffset(at.replace(tzinfo=self._zone, fold=fold))
         assert offset is not None
         return offset

@@ -180,6 +180,7 @@ def test_the_schedules_of_functions_share_the_newest_rules_of_a_time_zone():
     tokyo, dubai = (read_spec("0 9 * * *", zone) for zone in ("Asia/Tokyo", "Asia/Dubai"))
     for version, hour in (("1999a", 0), ("2999a", 5)):
         done(replica.open().run(Put("other", replace(tokyo, zone=dubai.zone, zone_version=version), plan=Plan("f"))))
+        replica.advance(0)
         assert replica.query(NextTicks("job"))[0].hour == hour
 
 

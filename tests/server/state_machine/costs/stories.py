@@ -362,6 +362,14 @@ def cron_runs(world: World) -> None:
         assert world.run(world.busy, cron.Delete(job, with_history=True))
 
 
+def time_zones(world: World) -> None:
+    zoned = read_spec("0 0 1 7 *", "Europe/Berlin")
+    world.run(world.busy, cron.Put("zoned", zoned))
+    world.run(world.busy, cron.UpdateZones((cron.ZoneRules(zoned.timezone, zoned.zone, "9999a"),)))
+    assert world.ask(cron.ListZones(limit=1)).versions
+    world.run(world.busy, cron.Delete("zoned"))
+
+
 def late_cron_results(world: World) -> None:
     first, second = world.open(), world.open()
     for session in (first, second):
@@ -497,6 +505,6 @@ def quota(world: World) -> None:
 STORIES: Final[tuple[Callable[[World], None], ...]] = (
     keys, leases, numbers, locking, permits, reading_and_writing, electing, running_once, grouping, partitioning,
     gates_and_latches, cyclic_barriers, double_barriers, queueing, dead_letters, lost_claims, cron_runs,
-    cron_failures, late_cron_results, cron_runs_in_every_process,
+    cron_failures, time_zones, late_cron_results, cron_runs_in_every_process,
     signing_in, sessions, gateways, upkeep, quota,
 )  # fmt: skip

@@ -12,6 +12,7 @@ import pytest
 
 from tauraft.fsm import Message
 from tauraft.protocol import delegation, system
+from tauraft_primitives.cron import messages as cron
 from tests.server.state_machine.costs.bystanders import World
 from tests.server.state_machine.costs.meter import BUNDLED, Cost
 from tests.server.state_machine.costs.stories import STORIES
@@ -40,6 +41,7 @@ UNMEASURED: Final[dict[type[Message], str]] = {
     **dict.fromkeys(
         (delegation.AskFor, delegation.AuthorizeFor, delegation.CheckToken), "A service answers it, not the machine."
     ),
+    cron.FollowZones: "It walks through all jobs in batches, whose size test_zone_updates.py checks.",
 }
 
 
@@ -97,7 +99,12 @@ def test_every_withdrawal_is_measured(few: Played) -> None:
 def test_the_bystanders_fill_every_table() -> None:
     tables = [table for fsm in World(FEW).machine.active_fsms() for table in fsm.tables()]
     unfilled = {table.name for table in tables if len(table) < FEW}
-    # The query ``WhereServed`` returns all rows of the first table, so none would be a bystander. The others have one row.
-    assert unfilled == {"tauraft.console/serving", "tauraft.locks/broken_indexed", "tauraft.cron/burst"}, (
-        "fill each new table in bystanders.py"
-    )
+    # The query ``WhereServed`` returns all rows of the first table, so none would be a bystander. The second is empty
+    # except while jobs move to new rules of their time zones. The others have one row.
+    assert unfilled == {
+        "tauraft.console/serving",
+        "tauraft.cron/old_zones",
+        "tauraft.locks/broken_indexed",
+        "tauraft.cron/burst",
+        "tauraft.cron/zone_survey",
+    }, "fill each new table in bystanders.py"
