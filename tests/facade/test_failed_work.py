@@ -97,19 +97,25 @@ async def test_a_failed_callback_frees_its_variables(host, work):
 
 
 @on_both_backends
-async def test_a_thread_that_fails_after_its_run_was_cancelled_frees_its_variables(host, work, monkeypatch):
+@pytest.mark.parametrize("cause", ["cancellation", "lost session"])
+async def test_a_thread_that_fails_after_its_run_was_lost_frees_its_variables(host, work, monkeypatch, cause):
     started, abandoned = threading.Event(), threading.Event()
     monkeypatch.setattr("tauraft_primitives.cron.failure_log.FailureLog.failed", lambda *has_stopped: abandoned.set())
 
     def job(tick):
         started.set()
-        assert abandoned.wait(TIMEOUT_S)
+        assert tick.lost.wait(TIMEOUT_S)
+        if cause == "lost session":  # otherwise the runner waits for this thread
+            assert abandoned.wait(TIMEOUT_S)
         work.raises(tick)
 
     async with awaited(host) as cluster:
         cluster.cron("@yearly", name="job", run_now=True)(job)
         assert await is_set_soon(started)
-        await cluster.schedules.cancel("job")
+        if cause == "cancellation":
+            await cluster.schedules.cancel("job")
+        else:
+            end_session(host, cluster)
         assert await is_set_soon(work.freed)
 
 
