@@ -32,10 +32,10 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     found: list[str] = []
     answer = Runner.answer
 
-    def counted(self: Runner, query: Any, now_ns: int = 0) -> Any:
+    def counted(self: Runner, query: Any, now_ns: int = 0, **options: Any) -> Any:
         if type(query).__name__.endswith("Standing"):
             found.append(type(query).__name__)
-        return answer(self, query, now_ns)
+        return answer(self, query, now_ns, **options)
 
     monkeypatch.setattr(Runner, "answer", counted)
     return found

@@ -206,6 +206,12 @@ class Runner:
         With ``can_wait``, raise ``Behind`` instead of showing data whose time is over.
         """
         self._query_waits = can_wait
+        try:
+            return self._answer(query, now_ns)
+        finally:
+            self._query_waits = False
+
+    def _answer(self, query: Query[Any], now_ns: int) -> Any:
         fsm = self.wake(query.fsm)
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
@@ -234,8 +240,6 @@ class Runner:
             raise
         except BaseException as error:  # SystemExit, for example, would stop the whole engine
             raise RuntimeError(f"the query's handler raised {type(error).__name__}") from error
-        finally:
-            self._query_waits = False
 
     def checks_deadlines(self, name: str) -> bool:
         """Return whether a plugin's commands and queries are right even before its overdue timers have fired."""
