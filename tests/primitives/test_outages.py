@@ -1,13 +1,22 @@
-"""Tests that an outage counts for data, and that no call sees what is overdue while the timers catch up (SAFETY 123)."""
+"""Tests that an outage counts for data, and that no call sees what is overdue while the timers catch up.
+
+Covers: SAFETY 123.
+"""
 
 from __future__ import annotations
 
 import pytest
 
 from tauraft.fsm.codecs.payloads import decode_answer, encode_message
-from tauraft.types import Compare
+from tauraft.types import Compare, Owner
+from tauraft_integrations.windows import Forget, Hit, Look, Seen, Windows
+from tauraft_plugins.console.fsm import Console
+from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.kv import fsm as kv_fsm
 from tauraft_plugins.kv.fsm import KeyValue
+from tauraft_plugins.once.fsm import Once
+from tauraft_plugins.rates.fsm import Rates
+from tauraft_primitives.console.messages import Admit, IsAdmitted, hash_of
 from tauraft_primitives.kv.messages import (
     CompareAndSet,
     Count,
@@ -25,9 +34,13 @@ from tauraft_primitives.kv.messages import (
     Write,
     WriteBatch,
 )
+from tauraft_primitives.once.messages import AskOnce, Begin, Finish, ForgetOnce
+from tauraft_primitives.rates.messages import TakeTokens, TryTokens
+from tests.primitives.cron.jobs import Runner, declare, states
 from tests.primitives.harness import Harness, SessionOf
 
 HOUR_S = 3_600
+from_both_levels = pytest.mark.parametrize("level", [7, 8])
 
 
 def put_keys(session: SessionOf, count: int) -> None:
@@ -146,3 +159,72 @@ def test_a_key_that_is_put_during_the_backlog_gets_its_whole_ttl() -> None:
     assert replica.query(Get("new")) is not None
     replica.advance(1)
     assert replica.query(Get("new")) is None
+
+
+def stop_at_level_8(replica: Harness, seconds: float = HOUR_S) -> None:
+    if replica.machine.level < 8:
+        replica.raise_level(8)
+    replica.stop(seconds)
+
+
+@from_both_levels
+def test_a_result_of_once_expires_in_a_stop(level: int) -> None:
+    replica = Harness(Once, level=level)
+    alice = replica.open()
+    for name in map(str, range(300)):
+        alice.run(Finish(name, alice.run(Begin(name)).value.token, b"result", ttl=60))
+    stop_at_level_8(replica)
+    assert replica.query(AskOnce("299")).state == "idle"
+    assert not alice.run(ForgetOnce("298")).value
+    assert alice.run(Begin("299")).value.token
+    assert "297" in replica.fsm(Once).runs
+    replica.advance(1)
+    assert list(replica.fsm(Once).runs) == ["299"]
+
+
+@from_both_levels
+def test_a_bucket_refills_in_a_stop(level: int) -> None:
+    replica = Harness(Rates, level=level)
+    alice = replica.open()
+    for name in map(str, range(150)):
+        alice.run(TakeTokens(name, 0.1, 2, 2))
+        waiting = alice.run(TakeTokens(name, 0.1, 2))
+    stop_at_level_8(replica)
+    assert not waiting.is_done
+    assert alice.run(TryTokens("149", 0.1, 2)).value
+    assert waiting.is_done
+
+
+@from_both_levels
+def test_a_window_ends_in_a_stop(level: int) -> None:
+    replica = Harness(Windows, level=level)
+    alice = replica.open()
+    for key in map(str, range(300)):
+        alice.run(Hit(key, "moving", 60))
+    stop_at_level_8(replica)
+    assert replica.query(Look("299", "moving")) == Seen()
+    assert alice.run(Forget("298")).value == 0
+    assert alice.run(Hit("299", "moving", 2.0 * HOUR_S, limit=1)).value == 1
+    replica.advance(1)
+    assert list(replica.fsm(Windows).windows) == [("299", "moving")]
+
+
+@from_both_levels
+def test_a_sign_in_code_expires_in_a_stop(level: int) -> None:
+    replica = Harness(Console, level=level)
+    replica.open().run(Admit(hash_of("code"), Owner()))
+    assert replica.query(IsAdmitted(hash_of("code")))
+    stop_at_level_8(replica)
+    assert not replica.query(IsAdmitted(hash_of("code")))
+
+
+@from_both_levels
+def test_the_backoff_of_a_job_ends_in_a_stop(level: int) -> None:
+    replica = Harness(Cron, level=level)
+    declare(replica, retries=1, backoff=5)
+    runner = Runner(replica, "job")
+    replica.advance(10)
+    runner.run("no")
+    stop_at_level_8(replica, 6)
+    runner.run()
+    assert states(replica) == ["OK"]

@@ -1,12 +1,13 @@
-"""Tests what an outage and a step of the wall clock do to the items of a queue (SAFETY 123)."""
+"""Tests what an outage and a step of the wall clock do to the items of a queue. Covers: SAFETY 123."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
+from tauraft import errors
 from tauraft.server.state_machine import Behind
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import (
@@ -127,3 +128,30 @@ def test_the_rise_from_level_7_moves_all_timers_but_those_of_claims() -> None:
     replica.stop(HOUR_S)
     assert [info(replica, id_).state for id_ in ("claimed", "delayed", "expiring")] == ["claimed", "ready", "expired"]
     assert not alice.run(Enqueue("q", b"", "done")).value.duplicate
+
+
+def test_an_item_is_due_at_its_date(replica: Harness, alice: SessionOf) -> None:
+    alice.run(Enqueue("q", b"", "past", at=START - timedelta(days=1)))
+    alice.run(Enqueue("q", b"", "soon", at=START + timedelta(hours=2)))
+    alice.run(Enqueue("q", b"", "never", at=datetime(9999, 1, 1, tzinfo=UTC)))
+    replica.stop(HOUR_S)
+    assert info(replica, "soon").due_in == HOUR_S
+    assert ids(take(alice)) == ["past"]
+    replica.advance(1, wall_seconds=HOUR_S)
+    assert ids(take(alice)) == ["soon"]
+
+
+def test_an_item_keeps_its_date_when_the_clock_is_set_back(replica: Harness, alice: SessionOf) -> None:
+    alice.run(Enqueue("q", b"", "a", at=START + timedelta(seconds=10)))
+    replica.set_wall_back(100)
+    assert (info(replica, "a").state, info(replica, "a").due_in) == ("delayed", 110)
+    replica.advance(109)
+    assert ids(take(alice)) == []
+    replica.advance(1)
+    assert ids(take(alice)) == ["a"]
+
+
+@pytest.mark.parametrize("options", [{"at": START.replace(tzinfo=None)}, {"at": START, "delay": 1}])
+def test_an_ambiguous_date_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(errors.InvalidArgument, match=r"time zone|not both"):
+        Enqueue("q", b"", **options)

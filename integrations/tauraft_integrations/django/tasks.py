@@ -20,6 +20,7 @@ from __future__ import annotations
 import inspect
 import json
 import logging
+import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -238,7 +239,6 @@ class TauraftBackend(BaseTaskBackend):
             enqueued_at=_now(),
         )
         id_ = get_random_string(32)
-        delay = 0.0 if task.run_after is None else max(0.0, task.run_after.timestamp() - time.time())
         data = record.encode()
         # Decode the record again, so that the result shows the arguments as workers will see them. JSON turns dict keys
         # into strings.
@@ -249,12 +249,22 @@ class TauraftBackend(BaseTaskBackend):
                 f"{MOST_ENQUEUED_BYTES}; it was not enqueued",
                 option="args",
             )
-        self.cluster.transaction(
-            Put(self._name(id_), data),
-            Enqueue(self._name(task.queue_name), b"", id=id_, delay=delay, priority=record.priority),
-        )
+        item = Enqueue(self._name(task.queue_name), b"", id=id_, priority=record.priority)
+        self._submit(Put(self._name(id_), data), item, task.run_after)
         task_enqueued.send(type(self), task_result=result)
         return result
+
+    def _submit(self, record: Put, item: Enqueue, run_after: datetime | None) -> None:
+        cluster = self.cluster
+        if run_after is not None:
+            if not _has_simulated_clock(cluster):
+                # Without USE_TZ, the date is naive and in local time.
+                at = run_after.astimezone() if run_after.utcoffset() is None else run_after
+                with suppress(tauraft.InvalidCommand):  # a cluster below level 8 knows no dates, and changes nothing
+                    cluster.transaction(record, replace(item, at=at))
+                    return
+            item = replace(item, delay=max(0.0, run_after.timestamp() - time.time()))
+        cluster.transaction(record, item)
 
     def get_result(self, result_id: str) -> TaskResult:
         try:
@@ -383,6 +393,12 @@ async def _awaited(value: Awaitable[Any]) -> Any:
 def _now() -> str:
     now: str = timezone.now().isoformat()
     return now
+
+
+def _has_simulated_clock(cluster: AnyCluster) -> bool:
+    """Return whether this is a ``MemoryCluster``, whose wall clock is years away from the dates that Django computes."""
+    testing = sys.modules.get("tauraft.testing")
+    return testing is not None and isinstance(cluster, testing.MemoryCluster)
 
 
 def _time(text: str | None) -> datetime | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 
 from tauraft.errors import InvalidArgument
@@ -25,6 +26,7 @@ class NewItem:
     dedupe_for: float | None = None
     ttl: float | None = None
     headers: Mapping[str, str] | None = None
+    at: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +81,12 @@ async def put_items(call: Call, queue: str, items: tuple[NewItem, ...]) -> Items
     """
     check_count(len(items), "the number of items", MAX_ITEMS, least=0)
     puts = [
-        Enqueue(queue, one.body, one.id, one.delay, one.priority, one.group, one.dedupe_for, one.ttl, one.headers or {})
+        Enqueue(
+            queue, one.body, one.id, one.delay, one.priority, one.group, one.dedupe_for, one.ttl, one.headers or {},
+            at=one.at,
+        )
         for one in items
-    ]
+    ]  # fmt: skip
     return ItemsPut(tuple(await call.transaction(*puts)) if puts else ())
 
 

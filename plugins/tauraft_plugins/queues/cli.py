@@ -26,6 +26,7 @@ from tauraft.cli import (
     state_line,
     watch_table,
 )
+from tauraft_plugins.cli_times import read_time
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -49,6 +50,7 @@ def queue() -> None:
 @click.option("--id", default=None, help="The item's id. If it already exists, nothing is added.")
 @click.option("--priority", default=0, help="Items with a higher priority are claimed first.")
 @click.option("--delay", default=0.0, type=Seconds(), help="Seconds before the item can be claimed.")
+@click.option("--at", type=read_time, metavar="TIME", help="The ISO 8601 time from which the item can be claimed.")
 @click.option("--group", default=None, help="Items of a group are claimed one at a time, in order.")
 @click.option("--ttl", default=None, type=Seconds(), help="Seconds after which an unclaimed item expires.")
 @pass_client

@@ -39,6 +39,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice, takewhile
 from typing import Any, ClassVar, Final
@@ -66,6 +67,7 @@ from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (
     CANCELLED,
     DATES_IDS,
+    DUE_AT_DATES,
     ITEMS_BY_ID,
     MAX_PRIORITY,
     PLUGINS_CONTROL_ITEMS,
@@ -145,6 +147,7 @@ TIMED_OUT: Final = "visibility ran out"
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
@@ -197,6 +200,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
 
     @applies(Enqueue)
     def enqueue(self, command: Enqueue, context: Context) -> Enqueued:
+        if command.at is not None:
+            _check_level(command, context, DUE_AT_DATES)
         if command.more:
             return self._enqueue_all(command, context)
         queue, order = command.queue, context.revision
@@ -247,7 +252,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         orders = {(queue, generated_id(order, prefix)): order for order in revisions}
         for key in filter(self.items.__contains__, orders):
             raise InvalidCommand(f"the queue already has an item with the id {key[1]!r}; nothing changed")
-        if command.delay or command.ttl is not None or command.group is not None:
+        if command.delay or command.at is not None or command.ttl is not None or command.group is not None:
             places: list[Place] = []
             for ((_, id_), order), body in zip(orders.items(), bodies, strict=True):
                 places += self._add(id_, order, body, command, context)
@@ -291,7 +296,11 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if row.expires_ns is not None:
             context.schedule(f"ttl/{order}", row.expires_ns, Expire(queue, id_, order), clock="data")
         if row.due_ns is not None:
-            context.schedule(f"at/{order}", row.due_ns, Due(queue, id_, order), clock="data")
+            if command.at is None:
+                context.schedule(f"at/{order}", row.due_ns, Due(queue, id_, order), clock="data")
+            else:
+                wall_ns = _wall_ns(command.at)
+                context.schedule(f"at/{order}", wall_ns, Due(queue, id_, order, wall_ns), clock="wall")
             _warn_if_expires_first(queue, row, context)
         return self._enter(key, row)
 
@@ -410,6 +419,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if row is None or row.order != command.order:
             return
         if row.state == "delayed":
+            if command.wall_ns and command.wall_ns > context.wall_ns:  # the wall clock was set back
+                self.items[key] = replace(row, due_ns=context.data_ns + command.wall_ns - context.wall_ns)
+                context.schedule(f"at/{row.order}", command.wall_ns, command, clock="wall")
+                return
             freed = self._make_ready(key, row)
         elif row.state == "claimed":
             self._note_loss(command.queue, context)
@@ -1143,7 +1156,14 @@ def _overdue_timer(row: ItemRow, context: Context | QueryContext) -> str | None:
 
 def _delay_ns(command: Enqueue, context: Context) -> int | None:
     """Return for how long a new item is delayed, or None if it is ready."""
-    return _ns(command.delay) if command.delay else None
+    if command.at is None:
+        return _ns(command.delay) if command.delay else None
+    left_ns = _wall_ns(command.at) - context.wall_ns
+    return left_ns if left_ns > 0 else None
+
+
+def _wall_ns(at: datetime) -> int:
+    return min((at - EPOCH) // timedelta(microseconds=1) * 1_000, END)
 
 
 def _check_level(command: Command[Any], context: Context, level: int = PLUGINS_CONTROL_ITEMS) -> None:

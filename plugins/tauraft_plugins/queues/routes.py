@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 
 from tauraft.errors import Refused, StaleClaim, TauraftError, WaitTimeout
@@ -75,6 +76,7 @@ async def put_item(
     dedupe_for: float | None = None,
     ttl: float | None = None,
     headers: Mapping[str, str] | None = None,
+    at: datetime | None = None,
 ) -> Enqueued:
     """Add an item to a queue.
 
@@ -82,9 +84,9 @@ async def put_item(
     `id` is replaced. If it was buried, or the queue allows only one attempt, the answer is the error `dead-letter`.
 
     The other options work as in `cluster.queue(name).put()` in tauraft's Python API. `delay`, `dedupe_for` and `ttl`
-    are in seconds.
+    are in seconds. In place of `delay`, `at` gives the time from which the item can be claimed, with a UTC offset.
     """
-    return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
+    return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}, at=at))
 
 
 @route("POST", "/queues/{queue}/claim", needs_session=True, waits=True, proxy_wait=15.0)

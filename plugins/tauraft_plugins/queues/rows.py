@@ -1,4 +1,4 @@
-"""The row types of the queue tables that clients do not watch. Times are cluster time in nanoseconds."""
+"""The row types of the queue tables that clients do not watch."""
 
 from __future__ import annotations
 

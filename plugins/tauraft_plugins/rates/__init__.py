@@ -1,4 +1,4 @@
-"""Rate limits: token buckets that run on the cluster's clock."""
+"""Rate limits: token buckets that run on the cluster's data clock."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
@@ -46,6 +46,7 @@ ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, can
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
 PLUGINS_CONTROL_ITEMS: Final = 8  # the cluster level of ``CancelItem`` and ``OnDeadLetter``
 DATES_IDS: Final = 8  # from this cluster level on, a generated id begins with the time
+DUE_AT_DATES: Final = 8  # from this cluster level on, an item can be due at a date
 UNDATED: Final = "revision"  # the prefix of a generated id that does not begin with the time
 MAX_ATTACHED_BYTES: Final = 16 << 10  # one log entry may copy the attached commands of hundreds of items
 FIRST_DELAY_S: Final = 1.0
@@ -65,6 +66,13 @@ def _check_headers(headers: Mapping[str, str], _: str) -> None:
         size += utf8_size(name, "headers") + utf8_size(value, "headers")
     if size > MAX_HEADERS_BYTES:
         raise TooLarge(f"headers of {size} bytes: the limit is {MAX_HEADERS_BYTES}; nothing was sent", option="headers")
+
+
+def _check_date(at: object) -> None:
+    if not isinstance(at, datetime):
+        raise TypeError(f"at must be a datetime, got {type(at).__name__}; pass a duration as delay")
+    if at.utcoffset() is None:
+        raise InvalidArgument(f"at must have a time zone, got {at.isoformat()}; nothing was sent", option="at")
 
 
 Reason: TypeAlias = Annotated[str, partial(check_name, most=MAX_REASON_BYTES)]
@@ -166,6 +174,8 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
 
     If a dead letter has the ``id``, the item replaces it or is refused, as with ``queue.put``.
 
+    The item can be claimed after ``delay`` seconds, or from the date ``at``, which must have a time zone.
+
     ``put_many`` passes the bodies of further items in ``more``. Those items have the same options as the first, and get
     the revisions that follow the first item's. Each id consists of a common prefix, a hyphen and the item's revision.
     Set ``dates_ids`` to make that prefix the time. Otherwise it is "revision", and a new cluster repeats the ids.
@@ -182,6 +192,7 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
     headers: Annotated[Mapping[str, str], _check_headers] = field(default_factory=dict)
     more: tuple[bytes, ...] = field(default=(), repr=False, metadata={"tauraft_level": 3})
     dates_ids: bool = field(default=False, repr=False, metadata={"tauraft_level": DATES_IDS})
+    at: datetime | None = field(default=None, repr=False, metadata={"tauraft_level": DUE_AT_DATES})
 
     if TYPE_CHECKING:  # ``Checked`` converts a timedelta, so the constructor accepts more than the fields hold.
 
@@ -198,10 +209,15 @@ class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
             headers: Mapping[str, str] = ...,
             more: tuple[bytes, ...] = (),
             dates_ids: bool = False,
+            at: datetime | None = None,
         ) -> None: ...
 
     def __post_init__(self) -> None:
         Checked.__post_init__(self)
+        if self.at is not None:
+            _check_date(self.at)
+            if self.delay:
+                raise InvalidArgument("pass either delay or at, but not both; nothing was sent", option="at")
         if self.more:
             check_count(len(self.more), "more", MAX_PARTS - 1)
             for body in self.more:
@@ -617,11 +633,15 @@ class Dead(Checked, Query[DeadItems], fsm=QUEUES, touches="queue"):
 
 @dataclass(frozen=True, slots=True)
 class Due(Command[None], fsm=QUEUES, by_timer=True):
-    """Make an item available when its delay or its visibility timeout has expired. Sent by a timer."""
+    """Make an item available when its delay or its visibility timeout has expired. Sent by a timer.
+
+    ``wall_ns`` is the date of an item that was put with ``at``.
+    """
 
     queue: str
     id: str
     order: int
+    wall_ns: int = field(default=0, metadata={"tauraft_level": DUE_AT_DATES})
 
 
 @dataclass(frozen=True, slots=True)
@@ -661,7 +681,8 @@ class ItemRow:
     """The stored state of a queue item, without its body.
 
     - ``order``: The revision at which the item was put.
-    - ``due_ns``: When the item's delay or claim expires.
+    - ``put_ns``, ``expires_ns``: When the item was put, and when its ttl ends, on the data clock.
+    - ``due_ns``: When the item's delay ends on the data clock, or its claim on the cluster clock.
     - ``token``: The claim's token. It is kept after an acknowledgement, so that ``AckedBy`` can report which claim
       finished the item.
     - ``session``: The session that claimed the item.

@@ -34,7 +34,7 @@ from tauraft.server.administration.members.stopping import Stopping
 from tauraft.server.administration.members.transfer import await_successor, transfer_leadership
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.recovery import Recovery
-from tauraft.server.administration.waiting import ask_while_leading, must_lead, wait_or_raise
+from tauraft.server.administration.waiting import ask_while_leading, must_lead, wait_for_timers, wait_or_raise
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
 from tauraft.server.sql import timers
 from tauraft.server.sql.recorder import as_of_from_wire
@@ -212,6 +212,10 @@ class Administration:
                 await confirm_read(self._replica)
         if waited.cancelled_caught:
             raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
+        if not arguments.get("stale"):
+            machine = self._replica.machine
+            behind = machine.lanes.behind(machine.wall_ns, machine.data_ns)
+            await wait_for_timers(self._replica, behind, waited.deadline - trio.current_time())
         try:
             parameters, as_of = from_wire(arguments["parameters"]), as_of_from_wire(arguments.get("as_of"))
         except (ArithmeticError, LookupError, TypeError, ValueError) as error:
@@ -234,10 +238,14 @@ class Administration:
     async def _browse(self, arguments: dict[str, Any]) -> Any:
         """Return one page of a table from this replica's current state, and the revision of that state.
 
-        Nothing is awaited here, so the state cannot change while the page is read.
+        Nothing is awaited after the overdue timers, so the state cannot change while the page is read.
         """
         wanted = arguments["table"]
         machine = self._replica.machine
+        if self._replica.leader is not None and machine.system.passes:
+            known = self._replica.recorder.shapes().items()
+            owners = [name.partition("/")[0] for name, shape in known if shape.view == wanted]
+            await wait_for_timers(self._replica, owners, SQL_TIMEOUT_S)
         machine.must_have_rows()
         machine.wake_all()
         options = {name: arguments[name] for name in CALLS["browse"].takes if name != "table"}

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import trio
 
 from tauraft.errors import NotLeader, TauraftError, Unavailable
 from tauraft.server.replica import LeaderInfo, Replica
+from tauraft.server.state_machine import why_behind
 
 
 def must_lead(replica: Replica) -> None:
@@ -60,6 +61,19 @@ async def wait_until(replica: Replica, is_done: Callable[[], bool], timeout_s: f
             replica.when_applied(replica.machine.applied_index + 1, applied.set)
             await applied.wait()
     return is_done()
+
+
+async def wait_for_timers(replica: Replica, plugins: Iterable[str], timeout_s: float) -> None:
+    """Wait until the overdue timers of ``plugins`` have fired, so that their rows show nothing overdue (SAFETY 123)."""
+    data_ns = replica.machine.data_ns
+    behind = [name for name in plugins if replica.has_overdue_data(name, data_ns)]
+
+    def is_done() -> bool:
+        behind[:] = [name for name in behind if replica.has_overdue_data(name, data_ns)]
+        return not behind
+
+    if behind and not await wait_until(replica, is_done, max(0.0, timeout_s)):
+        raise why_behind(behind[0])
 
 
 async def poll_until(replica: Replica, is_done: Callable[[], bool], timeout_s: float) -> bool:

@@ -22,9 +22,10 @@ def test_a_batch_puts_each_item_with_its_own_options(api: Served) -> None:
         {"id": "a", "body": "2"},
         {"body_base64": "/w==", "priority": 5, "headers": {"h": "v"}},
         {"body": "4", "delay": 600},
+        {"body": "5", "at": "2200-01-01T00:00:00Z"},
     ]
     first, again = (api.ok("POST", "/queues/put/batch", {"items": items}, idempotency_key="put") for _ in range(2))
-    assert first == again and [one["duplicate"] for one in first["items"]] == [False, True, False, False]
+    assert first == again and [one["duplicate"] for one in first["items"]] == [False, True, False, False, False]
     claims = api.ok("POST", "/queues/put/claim", {"n": 9}, **api.session())["claims"]
     assert [(one["body"], one["headers"]) for one in claims] == [(None, {"h": "v"}), ("1", {})]
 

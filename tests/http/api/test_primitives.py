@@ -216,7 +216,7 @@ class TestQueues:
     def test_one_item_is_shown_rescheduled_and_cancelled(self, api: Served) -> None:
         item = "/queues/later/items/a%2Fb"
         assert api.send("DELETE", item).failure == api.send("GET", item).failure == (404, "not-found")
-        api.ok("POST", "/queues/later/items", {"body": "", "id": "a/b", "delay": 600})
+        api.ok("POST", "/queues/later/items", {"body": "", "id": "a/b", "at": "2200-01-01T00:00:00+01:00"})
         assert api.ok("POST", f"{item}/reschedule") == {"previous_state": "delayed"}
         assert api.ok("DELETE", item) == {"previous_state": "ready"}
         assert api.ok("GET", item)["state"] == "cancelled"

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final, Literal
 
-from tauraft.fsm import Context
+from tauraft.fsm import Command, Context
 from tauraft_plugins.cron.machine.assignment import Assignment
 from tauraft_plugins.cron.machine.due import grace_us
 from tauraft_plugins.cron.machine.outcomes import CANCELLED, how_it_failed
@@ -21,7 +21,7 @@ from tauraft_plugins.cron.machine.tables import (
     nanoseconds,
     wall_of,
 )
-from tauraft_primitives.cron.messages import Again, GraceEnds, Tick, micros
+from tauraft_primitives.cron.messages import Again, GraceEnds, Tick, micros, moment
 
 LONGEST_BACKOFF_S: Final = 3_600.0
 RECHECK_GRACE_S: Final = 60.0  # how often a late tick that waits for its turn checks that it still has a process
@@ -29,6 +29,13 @@ _REPEATED: Final = "the runner was lost, so the run is repeated"
 
 
 class Endings(Assignment):
+    def is_data_timer(self, command: Command[Any]) -> bool:
+        """Return whether a timer ends a retry's backoff, and not the wait for a lost run that may still be working."""
+        if not isinstance(command, Again):
+            return False
+        tick = self.ticks.get((command.job, moment(command.at_us)))
+        return tick is not None and (command.session != 0 or tick.order not in self.silences)
+
     def _end_run(self, token: int, how: Literal["ok", "failed", "lost"], error: str | None, context: Context) -> None:
         self._apply_run_outcome(self._pop_run(token, context), how, error, context)
 
@@ -66,7 +73,7 @@ class Endings(Assignment):
             delay_s = min(row.policy.backoff * 2.0 ** min(failures - 1, 40), LONGEST_BACKOFF_S)
             whose = run.session if run.is_for_all else 0
             again = Again(run.job, micros(run.at), tick.order, whose, failures)
-            context.schedule(f"again/{tick.order}/{whose}", context.now_ns + nanoseconds(delay_s), again)
+            context.schedule(f"again/{tick.order}/{whose}", context.data_ns + nanoseconds(delay_s), again, clock="data")
             self._note_problem(key, tick, f"{how_it_failed(tick.error)}, and is retried", context, is_retried=True)
         elif run.is_for_all:
             self._part_ended(key, replace(tick, failures=tick.failures + 1), context)
