@@ -141,6 +141,8 @@ class RandomUse:
     def manage(self) -> None:
         choose, job = self.random.choice, self.random.choice(self.jobs)
         commands = [m.Trigger(job), m.Trigger(job), m.Pause(job, True), m.Pause(job, False), m.Pause(job, False)]
+        if self.replica.machine.level >= levels.NEWEST:
+            commands.append(m.UpdateZones())
         delete = m.Delete(job, choose((True, False)), choose((True, False))) if self.is_new else m.Delete(job)
         if self.is_new and self.random.random() < 0.3:
             self.cancel(job)
