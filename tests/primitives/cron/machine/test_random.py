@@ -18,6 +18,7 @@ import pytest
 
 from tauraft import errors
 from tauraft.fsm import Command
+from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.batch import Item
 from tauraft.types import Owner
 from tauraft_plugins.cron.fsm import Cron
