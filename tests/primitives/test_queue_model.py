@@ -461,7 +461,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         # Each of the three sessions has a timer too. If a claimed item's ttl has passed, its timer has already fired,
         # and the ttl is checked again when the item returns to the queue.
         fired = [item for item in claimed if item.expires is not None and item.expires <= self.now]
-        assert len(self.replica.machine.system.timers) == 3 + len(timers) - len(fired) + len(remembered)
+        assert len(self.replica.machine.system.timer_places) == 3 + len(timers) - len(fired) + len(remembered)
 
 
 @pytest.mark.slow

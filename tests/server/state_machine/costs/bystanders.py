@@ -67,6 +67,7 @@ class World(Meter):
             self._add_callers(name, holder)
             self._add_doubted(f"{name}/doubted", holder)
             self._add_overlap(f"{name}/overlapped")
+            self._add_left_over(f"{name}/left-over")
         self.busy.learn()
         self.advance(10)  # the short locks are lost, and the jobs without a process are reported
 
@@ -199,6 +200,16 @@ class World(Meter):
         self.run(silent, cron.Register((name,)))
         self.run(silent, cron.Put(name, spec, run_now=True))
         self.run(silent, cron.Take(1))
+
+    def _add_left_over(self, name: str) -> None:
+        """Add a job whose cancelled run has ended without its function."""
+        hung = self.open()
+        self.run(hung, cron.Register((name,)))
+        self.run(hung, cron.Put(name, YEARLY, run_now=True))
+        token = self.run(hung, cron.Serve()).token
+        self.run(hung, cron.Begin(token))
+        self.run(hung, cron.Cancel(name))
+        self.run(hung, cron.Stopped(token))
 
     def _add_callers(self, name: str, gateway: SessionOf) -> None:
         secret, ttl_ns = name.encode().ljust(32), int(LONG_S * SECOND_NS)

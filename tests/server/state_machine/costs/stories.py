@@ -337,7 +337,8 @@ def cron_runs(world: World) -> None:
     world.withdraw(me, world.wait(me, cron.AwaitStop(token)))
     served = world.wait(me, cron.Serve())
     world.pass_time(1.5)  # the run times out
-    world.pass_time(1.5)  # and is retried
+    world.run(me, cron.Finish(token))  # its function ends
+    world.pass_time(1.5)  # and it is retried
     world.run(me, cron.Finish(served.value.token))
     world.run(me, cron.Put("stored", JULY, plan=cron.Plan("function"), run_now=True))
     token = world.run(me, cron.Serve()).token
@@ -345,6 +346,7 @@ def cron_runs(world: World) -> None:
     world.withdraw(me, world.wait(me, cron.AwaitCancel()))
     assert world.run(me, cron.Cancel("stored"))
     world.run(me, cron.Stopped(token))
+    world.run(me, cron.Finish(token))
     assert world.run(me, cron.Update("stored", ("retries",), policy=cron.Policy(retries=1))).is_done
     world.run(me, cron.Trigger("stored"))
     world.run(me, cron.Supervise(world.run(me, cron.Serve()).token, 9))
