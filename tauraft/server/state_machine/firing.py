@@ -61,6 +61,8 @@ class Firing:
                     self._store(name, self._new_pass(name))
             elif self._system.waiting_commands.rows:
                 self._store(name, self._new_pass(name))  # a command that has waited for another lane may need this one
+        if allowance is not None:
+            allowance.begin_lanes()
         # The lanes take turns at being first, because a slow one may use up the entry's time.
         first = runner.context.index % len(names) if names else 0
         for name in names[first:] + names[:first]:

@@ -45,6 +45,11 @@ class Mill(FSM, name=NAME):
         for number in range(timers):
             context.schedule(str(number), timedelta(seconds=0.2), Mill.grind(grain))
 
+    @applies
+    def keep_grinding(self, context: Context, grain: str) -> None:
+        WORK[grain](self)
+        context.schedule("next", context.now_ns, Mill.keep_grinding(grain))
+
     @session_ended
     def sweep(self, session: int, context: Context) -> None:
         WORK.get("sweep", bool)(self)
@@ -210,6 +215,16 @@ def test_slow_commands_do_not_get_another_plugin_suspended_for_its_recurring_tim
     assert not rig.leader.machine.system.manifest["acme.oven"].suspended
 
 
+def test_slow_timers_on_the_cluster_clock_leave_time_for_another_plugins_lane(rig: Rig) -> None:
+    WORK["rye"] = rig.spend(0.3)
+    rig.run(Oven.check(0))
+    rig.run(Mill.keep_grinding("rye"))
+    rig.cluster.tick(15)
+    bake = rig.send(Oven.bake(), session=1)
+    rig.cluster.tick(15)
+    assert rig.has_answered(bake)
+
+
 def test_commands_that_an_entry_has_no_time_for_keep_their_order(rig: Rig) -> None:
     WORK["rye"] = rig.spend(0.5)
     put = rig.send(Mill.grind("rye"), Mill.grind("oats"), Mill.grind("spelt"), Put("k", b""))
@@ -274,7 +289,7 @@ def test_a_plugin_that_hangs_twice_is_suspended_and_keeps_its_remaining_timers(r
     WORK.clear()
     rig.leader.propose_system(Resume(NAME))
     rig.cluster.tick(10)
-    assert rig.sacks == ["stones"] * 2
+    assert rig.sacks == ["stones"] * 3  # the timer that was stopped is kept too (SAFETY 125)
 
 
 @pytest.mark.usefixtures("short_limits")
