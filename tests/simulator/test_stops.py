@@ -11,7 +11,9 @@ import trio
 from tauraft.fsm import FSM, Context, QueryContext, Table, answers, applies
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.proposing.proposer import Proposer
+from tauraft.server.service import command_service, pending_commands
 from tauraft.simulator.world import World, run_world
+from tauraft.testing import SimulatedCluster
 from tests.simulator.chaos.forced import gaps
 
 pytestmark = pytest.mark.untimed
@@ -122,6 +124,18 @@ def test_the_first_command_after_a_stop_sees_the_real_time(outage, replicas):
         assert (data_ns - before_ns) / SECOND_NS == pytest.approx(real_s(world) - began_s, abs=SLACK_S)
 
     play(story, replicas)
+
+
+@pytest.mark.slow
+def test_a_command_with_a_timeout_of_zero_waits_for_the_overdue_timers(monkeypatch):
+    for module in (command_service, pending_commands):
+        monkeypatch.setattr(module, "SWEEP_NS", 1_000_000)  # so that a short pass outlasts a sweep
+    with SimulatedCluster(replicas=3, plugins=[Seats]) as cluster:
+        client = cluster.client(cluster.leader)
+        client.submit(Seats.reserve("over", 1, count=1_000))
+        cluster.advance(1)
+        assert cluster.world.nodes[cluster.leader].replica.machine.system.passes
+        assert client.submit(Seats.stamp(), timeout=0)
 
 
 async def wait(world):

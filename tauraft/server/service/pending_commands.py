@@ -21,7 +21,7 @@ from tauraft.limits import (
     RENEWAL_RESERVE_BYTES,
     SECOND_NS,
 )
-from tauraft.protocol import Answer, AnswerKind, Gone, Submit, Waiting, Withdraw
+from tauraft.protocol import TRY_NS, Answer, AnswerKind, Gone, Submit, Waiting, Withdraw
 from tauraft.protocol.order import BACKGROUND_NS
 from tauraft.records import dataclass
 from tauraft.server.replica import ServedReplica, is_renewal
@@ -238,7 +238,9 @@ class PendingCommands:
             pending.end.deliver(Answer(*key, self._replica.applied_index, stored.kind, stored.data))
             return False
         if stored is StoredState.DEFERRED:
-            stored = StoredState.POSTPONED if pending.item.wait_ns == BACKGROUND_NS else StoredState.WAITING
+            # A client that is told of a wait would go on after a background command, and give up a mere try.
+            is_untold = pending.item.wait_ns in (BACKGROUND_NS, TRY_NS)
+            stored = StoredState.POSTPONED if is_untold else StoredState.WAITING
         if stored is StoredState.WAITING and pending.kind is Submit:
             del self.pending[key]
             self.tickets[key] = pending
