@@ -337,3 +337,22 @@ def test_now_does_not_catch_up_after_a_timer_backlog_held_it_back() -> None:
         clock.advance(0.1)
         cluster_clock.confirmed([0, 0], [clock.wall] * 2)
     assert cluster_clock.stamp()[0] == began_ns + 7 + SECOND_NS
+
+
+def test_a_new_leader_waits_for_a_third_wall_clock_if_the_first_two_disagree() -> None:
+    clock = HandClock()
+    cluster_clock, behind_ns = leading(clock), clock.wall - 3_600 * SECOND_NS
+    cluster_clock.confirmed([0], [behind_ns], 3)
+    assert not cluster_clock.knows_wall_at(clock.monotonic)
+    cluster_clock.confirmed([0, 0], [behind_ns, clock.wall], 3)
+    assert cluster_clock.knows_wall_at(clock.monotonic)
+
+
+def test_wall_clocks_that_keep_disagreeing_delay_a_leader_only_once() -> None:
+    clock = HandClock()
+    cluster_clock, known = leading(clock), []
+    for _ in range(20):
+        cluster_clock.confirmed([0], [clock.wall - 3_600 * SECOND_NS], 3)
+        clock.advance(0.25)
+        known.append(cluster_clock.knows_wall_at(clock.monotonic))
+    assert known == [False] * 2 + [True] * 18
