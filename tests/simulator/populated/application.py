@@ -12,6 +12,7 @@ import trio
 from tauraft import AsyncClient, errors
 from tauraft.commands import Enqueue
 from tauraft.limits import SECOND_NS
+from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, World
 from tests.simulator.chaos.programs import Main, Program
 from tests.simulator.populated.plugins import COMPUTE, FIRST_RELEASE, Open, Pulse
@@ -31,6 +32,7 @@ from tests.simulator.populated.records import Records
 SESSION_TTL_S: Final = 10
 RESTART_S: Final = 1.0
 REMIND_EVERY_S: Final = 600
+LATER_S: Final = 86_400  # the delay of the items in the queue "later"
 FIRST_BURST_S: Final = 15  # how long after the start all schedules are due together
 
 
@@ -107,6 +109,8 @@ class Application:
         self.records = Records(self.now_s)
         self.shared = Shared(self.records, sizes)
         self.expiries_s: dict[str, float] = {}  # of the cached keys and the once-records, in simulated time
+        self.has_lanes = world.nodes[0].newest_level >= levels.HAS_LANES
+        self.stopped_s = 0.0  # the time that was not simulated, but counts for data (SAFETY 123)
         service = partial(Service, world, self.random)
         elsewhere = partial(world.client, has_choice=True)
         routes = [partial(world.client, **{place: node}) for place in ("home", "host") for node in world.nodes]
@@ -124,6 +128,12 @@ class Application:
     def step_clocks(self, by_s: float) -> None:
         for node in self.world.nodes:
             node.clock.wall_offset_s += by_s
+
+    def skip(self, length_s: float) -> None:
+        """Let time pass without simulating it. Unlike a step, this moves the boot clocks too."""
+        self.stopped_s += length_s if self.has_lanes else 0
+        for node in self.world.nodes:
+            node.clock.suspend(length_s)
 
     async def operator(self) -> AsyncClient:
         await self.world.wait_until(lambda: self._operator.cluster is not None, 60)
@@ -163,7 +173,7 @@ class Application:
     async def _store_data(self, cluster: AsyncClient) -> None:
         await cluster.submit(Pulse.beat())
         await cluster.transaction(*map(Open, range(self.sizes.accounts)))
-        await cluster.transaction(*[Enqueue("later", b"x", delay=86_400) for _ in range(self.sizes.of(1_000))])
+        await cluster.transaction(*[Enqueue("later", b"x", delay=LATER_S) for _ in range(self.sizes.of(1_000))])
 
         async def store(name: str) -> None:
             ttl_s = self.random.uniform(30, 3_000)

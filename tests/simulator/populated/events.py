@@ -1,6 +1,6 @@
 """The events that the application goes through. Most of them are timed to meet a burst of ticks, or work in progress.
 
-A *gap* is a long time in which the cluster cannot work. Only its first seconds are simulated, and the wall clocks then
+A *gap* is a long time in which the cluster cannot work. Only its first seconds are simulated, and the clocks then
 skip the rest.
 """
 
@@ -74,11 +74,11 @@ def _cut_off(app: Application, *nodes: SimulatedNode) -> None:
 
 
 @asynccontextmanager
-async def _gap(app: Application, length_s: float) -> AsyncIterator[None]:
+async def _gap(app: Application, length_s: float, *, is_step: bool = False) -> AsyncIterator[None]:
     """Let ``length_s`` and up to ten minutes more pass at the end of the block, in which the cluster must not work."""
     start_s = app.now_s()
     yield
-    app.step_clocks(length_s + app.random.uniform(0, 600))
+    (app.step_clocks if is_step else app.skip)(length_s + app.random.uniform(0, 600))
     app.records.ticks.gaps.append((start_s, app.now_s()))
 
 
@@ -233,7 +233,7 @@ async def backlog_and_failover(app: Application) -> None:
 @_event(Allowance(longest_call_s=3, replay_s=6), is_gap=True)
 async def clocks_stepped(app: Application) -> None:
     """The machines' wall clocks were half a day behind, and are corrected. All sessions go on."""
-    async with _gap(app, 12 * HOUR_S):
+    async with _gap(app, 12 * HOUR_S, is_step=True):
         pass
 
 

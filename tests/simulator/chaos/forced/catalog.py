@@ -118,8 +118,8 @@ _PLANS: Final = (
         ),
     ),
     ForcedPlan(
-        "gaps",
-        _PLAIN,
+        "gaps-at-level-7",
+        _LEVEL_7,
         (
             gaps.cross_a_gap_with_schedules_alone,
             gaps.cross_a_gap_with_recurring_timers,
@@ -127,7 +127,14 @@ _PLANS: Final = (
         ),
         plugins=(gaps.Auctions,),
     ),
-    ForcedPlan("backlog", _PLAIN, (gaps.overload_cron_beside_a_plugin,), plugins=(gaps.Auctions,)),
+    ForcedPlan(
+        "gaps",
+        _PLAIN,
+        (gaps.in_lanes(gaps.cross_a_gap_with_recurring_timers), gaps.in_lanes(gaps.cross_a_gap_during_a_failover)),
+        plugins=(gaps.Auctions,),
+    ),
+    ForcedPlan("backlog-at-level-7", _LEVEL_7, (gaps.overload_cron_beside_a_plugin,), plugins=(gaps.Auctions,)),
+    ForcedPlan("backlog", _PLAIN, (gaps.in_lanes(gaps.overload_cron_beside_a_plugin),), plugins=(gaps.Auctions,)),
     ForcedPlan("broken-locks", _LEVEL_7, (holds.break_locks_around_an_upgrade,)),
     ForcedPlan(
         "renewals",

@@ -1,4 +1,4 @@
-"""Provides the steps that cross long gaps with more timers than one entry fires (SAFETY 106 and 107).
+"""Provides the steps that cross long gaps with more timers than one entry fires (SAFETY 106, 107 and 124).
 
 The application judges by its own records: when each run started by the real time, and what its plugin has seen.
 """
@@ -25,7 +25,7 @@ from tauraft.server.replica.proposing import pacing
 from tauraft.server.state_machine import AT_ONCE
 from tauraft.simulator.world import World
 from tauraft_primitives.cron.handle import AsyncTick
-from tests.simulator.chaos.forced.script import Stage, forces, without_workload
+from tests.simulator.chaos.forced.script import Stage, Step, forces, without_workload
 
 HOUR_S: Final = 3_600
 PERIOD_S: Final = 600
@@ -216,6 +216,11 @@ def slow_entries(world: World) -> Iterator[None]:
 
 def _length_s(random: Random) -> float:
     return random.choice((2, 12, 60)) * HOUR_S + random.uniform(0, PERIOD_S)
+
+
+def in_lanes(step: Step) -> Step:
+    """Return one of the following steps for level 8, where timers fire in passes, and no present is logged."""
+    return forces("pass of timers left for a later entry")(step.action)
 
 
 @forces("present logged after a gap", "present seen by third-party plugins")
