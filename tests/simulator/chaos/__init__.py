@@ -15,6 +15,8 @@ If ``--only`` names its steps, it takes them in that order, one in each round. O
 
 ``editing/`` is a fourth kind, which deploys random edits of a plugin. Play it with ``--edits``.
 
+``outages/`` is a fifth kind, with outages of hours or days and steps of the wall clock. Play it with ``--outages``.
+
 ``forced/`` has the named plans whose scripts reach each mechanism with any seed. Play one with ``--plan NAME``.
 
 Without a named plan, the seed's number selects these kinds of run, which can coincide:

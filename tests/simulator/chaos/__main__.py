@@ -1,4 +1,4 @@
-"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME | --dense NAME | --edits] [--count N]``.
+"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME | --dense NAME | --edits | --outages]``.
 
 It prints one line for each seed, and then a table of how often the seeds reached each mechanism. Without ``--go-on``,
 it stops at the first failing seed and prints its traceback.
@@ -16,6 +16,7 @@ from tests.simulator.chaos.dense.runs import SUBJECTS
 from tests.simulator.chaos.editing.releases import EDITS
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.mechanisms import NAMES
+from tests.simulator.chaos.outages.runs import EVENTS
 from tests.simulator.chaos.plans import HAZARDS
 from tests.simulator.chaos.reach import table
 from tests.simulator.chaos.runs import ROUNDS, Outcome
@@ -38,6 +39,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
 @click.option("--plan", type=click.Choice(list(FORCED_PLANS)), help="Play this forced plan instead of random faults.")
 @click.option("--dense", type=click.Choice(list(SUBJECTS)), help="Play a dense run of this part of the public API.")
 @click.option("--edits", is_flag=True, help="Deploy random edits of a plugin. --only then names the kinds of edit.")
+@click.option("--outages", is_flag=True, help="Play long outages and clock steps. --only then names the events.")
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
 @click.option("--log", is_flag=True, help="Show what the nodes log.")
@@ -51,6 +53,7 @@ def main(
     plan: str | None,
     dense: str | None,
     edits: bool,
+    outages: bool,
     go_on: bool,
     jobs: int,
     log: bool,
@@ -63,10 +66,16 @@ def main(
         raise click.UsageError("--edits cannot be combined with --hazard, --plan or --dense")
     if edits and not set(only) <= set(EDITS):
         raise click.UsageError(f"with --edits, --only must be one of {', '.join(EDITS)}")
+    if outages and (hazard or plan or dense or edits):
+        raise click.UsageError("--outages cannot be combined with --hazard, --plan, --dense or --edits")
+    if outages and not set(only) <= set(EVENTS):
+        raise click.UsageError(f"with --outages, --only must be one of {', '.join(EVENTS)}")
     hazards = [name for name in hazard if name != "none"] if hazard else None
     options: dict[str, Any] = {"subject": dense} if dense else {"only": only, "hazards": hazards, "plan_name": plan}
     if edits:
         options = {"edits": only or EDITS}
+    if outages:
+        options = {"events": only or EVENTS}
     passed: list[Outcome] = []
     cpu_s = 0.0
     seeds = range(seed, seed + count * stride, stride)
@@ -82,7 +91,7 @@ def main(
             f"seed {played.seed}: {played.cpu_s:.1f} s, {outcome.acknowledged} acknowledged, {outcome.holds} holds; "
             f"{', '.join(outcome.faults)}; trace {outcome.trace}"
         )
-    names = sorted({name for outcome in passed for name in outcome.reached}) if dense or edits else NAMES
+    names = sorted({name for outcome in passed for name in outcome.reached}) if dense or edits or outages else NAMES
     click.echo(f"\n{table(names, [outcome.reached for outcome in passed])}\n")
     click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
     sys.exit(len(passed) < count)

@@ -7,7 +7,7 @@ import logging
 import multiprocessing
 import time
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -15,10 +15,13 @@ from typing import Any, Final, NamedTuple
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.dense.runs import play_dense
 from tests.simulator.chaos.editing.runs import play_edits
+from tests.simulator.chaos.outages.runs import play_outages
 from tests.simulator.chaos.runs import Outcome, play
 
 # A run allocates millions of objects, so the default threshold would cause many full collections.
 GC_THRESHOLD: Final = 50_000
+# The other kinds of run, by the option that only they have.
+PLAYERS: Final[dict[str, Callable[..., Outcome]]] = {"subject": play_dense, "edits": play_edits, "events": play_outages}
 
 
 class Played(NamedTuple):
@@ -32,8 +35,7 @@ class Played(NamedTuple):
 
 
 def play_all(seeds: Iterable[int], jobs: int, *, logs: bool = False, **options: Any) -> Iterator[Played]:
-    """Yield the result of each seed in order. ``options`` are passed to ``play``, to ``play_dense`` if they have a
-    ``subject``, or to ``play_edits`` if they have ``edits``.
+    """Yield the result of each seed in order. ``options`` are passed to ``play``, unless one of them is in ``PLAYERS``.
 
     With one job, the seeds run in this process, whose logging and garbage collection stay changed.
     """
@@ -68,7 +70,7 @@ def _prepare(logs: bool) -> None:
 def _play(options: dict[str, Any], seed: int) -> Played:
     began_s = time.process_time()
     try:
-        outcome = (play_dense if "subject" in options else play_edits if "edits" in options else play)(seed, **options)
+        outcome = next((PLAYERS[name] for name in options if name in PLAYERS), play)(seed, **options)
     except SeedFailed as failed:
         return Played(seed, time.process_time() - began_s, None, str(failed), traceback.format_exc())
     return Played(seed, time.process_time() - began_s, outcome)

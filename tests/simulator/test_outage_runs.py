@@ -1,0 +1,45 @@
+"""Plays the chaos runs with long outages and steps of the wall clock. Covers: SAFETY 123, SAFETY 124."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tauraft.simulator.world import SeedFailed
+from tests.simulator.chaos.batches import quickly
+from tests.simulator.chaos.outages.customers import DATA_HELD_BACK, OVERDUE, WALL_HELD_BACK
+from tests.simulator.chaos.outages.runs import play_outages
+
+pytestmark = [pytest.mark.untimed, pytest.mark.timeout(900)]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 3 else pytest.mark.soak) for seed in range(40)]
+
+
+@pytest.fixture(autouse=True)
+def _without_logs_and_frequent_collections() -> Iterator[None]:
+    with quickly():
+        yield
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_time_passes_as_programs_expect(seed: int) -> None:
+    assert play_outages(seed).acknowledged > 0, "the workload did not work"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["stop", "sleep", "step_forward"])
+def test_a_sole_voter_keeps_the_promises_in_each_kind_of_event(event: str) -> None:
+    assert play_outages(0, events=[event]).reached["read judged"] > 0
+
+
+@pytest.mark.slow
+def test_one_slow_wall_clock_of_three_does_not_shorten_a_stop() -> None:
+    outcome = play_outages(9, events=["stop"])
+    assert "is off by -" in outcome.faults[0]
+
+
+@pytest.mark.slow
+def test_level_7_holds_the_time_back_and_shows_overdue_data() -> None:
+    with pytest.raises(SeedFailed) as failure:
+        play_outages(4, events=["sleep"], newest_level=7)
+    assert [one for one in (WALL_HELD_BACK, DATA_HELD_BACK, OVERDUE) if one not in str(failure.value)] == []
