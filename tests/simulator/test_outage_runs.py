@@ -39,6 +39,13 @@ def test_one_slow_wall_clock_of_three_does_not_shorten_a_stop() -> None:
 
 
 @pytest.mark.slow
+def test_a_step_expires_nothing_if_the_next_leader_dies_before_its_first_entry() -> None:
+    split, _, death, *_ = play_outages(3, rounds=1).faults
+    assert split.endswith("step_while_split")
+    assert death.endswith("dies")
+
+
+@pytest.mark.slow
 def test_level_7_holds_the_time_back_and_shows_overdue_data() -> None:
     with pytest.raises(SeedFailed) as failure:
         play_outages(4, events=["sleep"], newest_level=7)

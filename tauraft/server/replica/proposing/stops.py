@@ -8,12 +8,14 @@ The *lag* of the data clock is another clock's reading minus its own. It stays t
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final
 
 from tauraft.server.replica.clock import WALL_BOUND_NS, Clock
 from tauraft.server.state_machine import Machine, levels
 
 NOISE_NS: Final = 2_000_000  # the clocks are not read at the same instant
+REMEMBERED_TERMS: Final = 8  # more leaders than this hardly fail in a row before their first entry
 
 
 class Stops:
@@ -24,11 +26,14 @@ class Stops:
         self.total_ns = 0  # the log has it, or the next entry gets it
         self._boot_lag_ns = self._wall_lag_ns = 0
         self._term = 0  # the term of the leader from whose time ``_boot_lag_ns`` was last computed, or 0 if none
+        self._earlier: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_TERMS)  # earlier terms, each with its last lag
         self._new_term: tuple[int, int] | None = None  # this leader's term and that of its last inherited timestamp
 
     def heard(self, term: int, now_ns: int) -> None:
         """Note a leader's time, so that this member can measure the election after it without the wall clock."""
         lag_ns = self._clock.boottime_ns() - now_ns - self._machine.system.stopped_ns
+        if term > self._term:
+            self._earlier.append((self._term, self._boot_lag_ns))
         # A leader that has just woken up has yet to log its sleep, and may not live to do so.
         if not self._term or lag_ns < self._boot_lag_ns + self._pause_ns:
             self._boot_lag_ns = lag_ns
@@ -56,8 +61,9 @@ class Stops:
         data_ns = now_ns + machine.system.stopped_ns
         missed_ns = (wall_ns - data_ns) - (machine.present_ns - machine.data_ns) if machine.wall_ns else 0
         # A leader that has written no timestamp may not have counted the stop before its own term.
-        if 0 < self._term <= last_term:
-            missed_ns = min(missed_ns, boottime_ns - data_ns - self._boot_lag_ns)
+        self._earlier.append((self._term, self._boot_lag_ns))
+        if lags_ns := [lag_ns for of_term, lag_ns in self._earlier if 0 < of_term <= last_term]:
+            missed_ns = min(missed_ns, boottime_ns - data_ns - lags_ns[-1])
         missed_ns = missed_ns if missed_ns > NOISE_NS and machine.level >= levels.HAS_LANES else 0
         self.total_ns, self._term, self._new_term = machine.system.stopped_ns + missed_ns, term, None
         self._boot_lag_ns, self._wall_lag_ns = boottime_ns - data_ns - missed_ns, wall_ns - data_ns - missed_ns
