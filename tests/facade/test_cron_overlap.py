@@ -101,7 +101,9 @@ def test_the_repeat_after_a_lost_session_begins_when_the_thread_has_ended(job: S
     with blocking(host := MachineHost([Cron])) as cluster:
         cluster.cron("@yearly", name="job", run_now=True)(sees_the_loss_and_goes_on)
         wait_until(lambda: job.active_at_starts)
+        lost = cluster.session.lost
         end_session(host, cluster)
+        wait_until(lost.is_set)
         wait_until(lambda: not cluster.session.lost.is_set() and cluster.schedules.history("job")[0].attempts == 2)
         assert not job.may_end.wait(0.3)  # the repeat would have begun by now
         job.may_end.set()
