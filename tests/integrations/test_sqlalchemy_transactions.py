@@ -8,6 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from copy import copy
 
 import pytest
 
@@ -244,3 +245,26 @@ def test_a_program_without_either_library_tracks_no_hold():
         assert not {"django", "sqlalchemy", "tauraft_integrations.databases"} & set(sys.modules)
     """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+
+
+def test_a_commit_covers_the_writes_of_a_copy_of_its_connection(cluster, engine):
+    with cluster.lock("stock"), engine.begin() as connection:
+        copy(connection).execute(insert(Sale))  # SQLAlchemy 1.4 makes such a copy in ``execution_options``
+    assert sold(engine) == 1
+
+
+OLD_LIBRARIES = """
+import sys, types
+from tauraft.testing import MemoryCluster
+
+for name in ("django", "django.db", "sqlalchemy", "sqlalchemy.engine"):
+    sys.modules[name] = types.ModuleType(name)  # it has nothing that the hooks need
+sys.modules["django"].VERSION, sys.modules["sqlalchemy"].__version__ = (3, 2, 25, "final", 0), "1.3.24"
+with MemoryCluster() as cluster, cluster.lock("stock"):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_a_library_that_is_too_old_for_the_hooks_does_not_prevent_locking():
+    subprocess.run([sys.executable, "-c", OLD_LIBRARIES], check=True, timeout=60)

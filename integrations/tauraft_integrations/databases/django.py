@@ -15,6 +15,8 @@ from weakref import WeakKeyDictionary
 from tauraft import errors
 from tauraft.handle import DatabaseTransaction
 
+# Older versions do not record their atomic blocks. Their programs must still be able to use transactions under holds.
+OLDEST_VERSION: Final = (4, 1)
 IN_ERROR: Final = 3  # libpq's status of a transaction in which a statement has failed
 # These methods of a driver's cursor write without Django's ``execute``.
 COPY_METHODS: Final = ("copy", "copy_expert", "copy_from")
@@ -114,15 +116,20 @@ def _wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, method)
 
 
-_connection_class: Final = import_module("django.db.backends.base.base").BaseDatabaseWrapper
-_cursors: Final = import_module("django.db.backends.utils")
-_wrap(_connection_class, "commit", _commit)
-_wrap(_connection_class, "rollback", _roll_back)
-_wrap(_connection_class, "close", _close)
-_wrap(_connection_class, "set_autocommit", _set_autocommit)
-_wrap(_cursors.CursorWrapper, "execute", _execute)
-_wrap(_cursors.CursorWrapper, "executemany", _execute)
-_wrap(_cursors.CursorWrapper, "callproc", _call_procedure)
-_wrap(_cursors.CursorWrapper, "__getattr__", _get_attribute)
-# With DEBUG, PostgreSQL's cursor has its own copy methods, which ``__getattr__`` never sees.
-_wrap(_cursors.CursorDebugWrapper, "__getattribute__", _get_attribute)
+def _install() -> None:
+    connection = import_module("django.db.backends.base.base").BaseDatabaseWrapper
+    cursors = import_module("django.db.backends.utils")
+    _wrap(connection, "commit", _commit)
+    _wrap(connection, "rollback", _roll_back)
+    _wrap(connection, "close", _close)
+    _wrap(connection, "set_autocommit", _set_autocommit)
+    _wrap(cursors.CursorWrapper, "execute", _execute)
+    _wrap(cursors.CursorWrapper, "executemany", _execute)
+    _wrap(cursors.CursorWrapper, "callproc", _call_procedure)
+    _wrap(cursors.CursorWrapper, "__getattr__", _get_attribute)
+    # With DEBUG, PostgreSQL's cursor has its own copy methods, which ``__getattr__`` never sees.
+    _wrap(cursors.CursorDebugWrapper, "__getattribute__", _get_attribute)
+
+
+if import_module("django").VERSION >= OLDEST_VERSION:
+    _install()

@@ -6,6 +6,7 @@ transaction of its own, because it has changes that it has not sent to its conne
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -15,18 +16,27 @@ from weakref import WeakKeyDictionary, ref
 from tauraft import errors
 from tauraft.handle import DatabaseTransaction
 
+# Older versions lack events and attributes that the hooks need. Their programs must still be able to acquire holds.
+OLDEST_VERSION: Final = (1, 4, 24)
+
 _sqlalchemy: Final = import_module("sqlalchemy")
-_transactions: Final[WeakKeyDictionary[Any, DatabaseTransaction]] = (
-    WeakKeyDictionary()
-)  # of connections and of sessions
+_transactions: Final[WeakKeyDictionary[Any, DatabaseTransaction]] = WeakKeyDictionary()  # by ``_key``
+
+
+def _key(owner: Any) -> Any:
+    """Return what identifies the transaction of a session or connection.
+
+    A connection cannot stand for its transaction, because ``execution_options`` returns a copy of it in SQLAlchemy 1.4.
+    """
+    return (owner.get_transaction() or owner) if isinstance(owner, _sqlalchemy.engine.Connection) else owner
 
 
 def _executed(connection: Any, cursor: Any, statement: str, *rest: Any) -> None:
-    transaction = _transactions.get(connection)
+    transaction = _transactions.get(_key(connection))
     if transaction is None:
         if not DatabaseTransaction.may_be_tied() or not connection.in_transaction() or _is_autocommit(connection):
             return
-        transaction = _transactions[connection] = DatabaseTransaction("SQLAlchemy")
+        transaction = _transactions[_key(connection)] = DatabaseTransaction("SQLAlchemy")
     transaction.executed(statement)
 
 
@@ -50,12 +60,12 @@ def _commit(connection: Any) -> None:
 
 
 def _check(owner: Any, *rest: Any) -> None:
-    if (transaction := _transactions.get(owner)) is not None:
+    if (transaction := _transactions.get(_key(owner))) is not None:
         transaction.check()
 
 
 def _end(owner: Any, *rest: Any) -> None:
-    if (transaction := _transactions.pop(owner, None)) is not None:
+    if (transaction := _transactions.pop(_key(owner), None)) is not None:
         transaction.end(is_committed=False)  # no hold is kept, so the outcome does not matter
 
 
@@ -78,8 +88,8 @@ def _session_committed(session: Any) -> None:
         with suppress(_sqlalchemy.exc.UnboundExecutionError, TypeError):  # a subclass may need to know the mapper
             binds.append(session.get_bind())
         for bind in binds:
-            if isinstance(bind, _sqlalchemy.engine.Connection) and bind in _transactions:
-                _transactions[bind].is_excused = True
+            if isinstance(bind, _sqlalchemy.engine.Connection) and _key(bind) in _transactions:
+                _transactions[_key(bind)].is_excused = True
 
 
 def _session_ended(session: Any, transaction: Any) -> None:
@@ -87,19 +97,26 @@ def _session_ended(session: Any, transaction: Any) -> None:
         _end(session)
 
 
-_listen: Final = _sqlalchemy.event.listen
-_engine_class: Final = _sqlalchemy.engine.Engine
-_session_class: Final = import_module("sqlalchemy.orm").Session
-_listen(_engine_class, "after_cursor_execute", _executed)
-_listen(_engine_class, "commit", _commit)
-_listen(_engine_class, "rollback", _end)
-_listen(_engine_class, "prepare_twophase", _check)
-_listen(_engine_class, "commit_twophase", _end)
-_listen(_engine_class, "rollback_twophase", _end)
-_listen(_session_class, "after_attach", _session_used)
-_listen(_session_class, "after_transaction_create", _session_used)
-_listen(_session_class, "do_orm_execute", lambda state: _session_used(state.session))
-_listen(_session_class, "before_flush", _check)
-_listen(_session_class, "after_soft_rollback", _end)  # even that of a savepoint discards all unsent changes
-_listen(_session_class, "after_commit", _session_committed)
-_listen(_session_class, "after_transaction_end", _session_ended)
+def _install() -> None:
+    listen, engine, session = (
+        _sqlalchemy.event.listen,
+        _sqlalchemy.engine.Engine,
+        import_module("sqlalchemy.orm").Session,
+    )
+    listen(engine, "after_cursor_execute", _executed)
+    listen(engine, "commit", _commit)
+    listen(engine, "rollback", _end)
+    listen(engine, "prepare_twophase", _check)
+    listen(engine, "commit_twophase", _end)
+    listen(engine, "rollback_twophase", _end)
+    listen(session, "after_attach", _session_used)
+    listen(session, "after_transaction_create", _session_used)
+    listen(session, "do_orm_execute", lambda state: _session_used(state.session))
+    listen(session, "before_flush", _check)
+    listen(session, "after_soft_rollback", _end)  # even that of a savepoint discards all unsent changes
+    listen(session, "after_commit", _session_committed)
+    listen(session, "after_transaction_end", _session_ended)
+
+
+if tuple(map(int, re.findall(r"\d+", _sqlalchemy.__version__)[:3])) >= OLDEST_VERSION:
+    _install()
