@@ -21,7 +21,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, find_commands
 from django.core.management.commands import migrate
-from django.db import DEFAULT_DB_ALIAS
+from django.db import DEFAULT_DB_ALIAS, connections
 
 import tauraft
 from tauraft_integrations.clusters import cluster_at
@@ -36,6 +36,7 @@ class _UnderLock(BaseCommand):
     """Adds the lock to the ``migrate`` command that follows this class among the bases."""
 
     _hold: tauraft.Hold | None = None
+    _database = DEFAULT_DB_ALIAS
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options.get("plan") or options.get("check_unapplied"):
@@ -44,9 +45,11 @@ class _UnderLock(BaseCommand):
         address = getattr(settings, "TAURAFT", None)
         if address is None:
             raise ImproperlyConfigured('tauraft_integrations.django needs the setting TAURAFT = "tauraft:///name"')
+        self._database = options.get("database") or DEFAULT_DB_ALIAS
         for timeout_s in TIMEOUTS_S:
             try:
-                with self._acquired(address, options.get("database") or DEFAULT_DB_ALIAS, timeout_s) as self._hold:
+                with self._acquired(address, self._database, timeout_s) as self._hold:
+                    self._hold._guard_rows(False)
                     super().handle(*args, **options)
                 return
             except (tauraft.Unavailable, tauraft.LockLost) as error:
@@ -57,9 +60,16 @@ class _UnderLock(BaseCommand):
         raise problem
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
-        """Check that the lock is still held before each migration, and raise ``LockLost`` if it is not."""
+        """Check that the lock is still held before each migration, and raise ``LockLost`` if it is not.
+
+        If the lock is lost during a migration, that migration is rolled back only if all of it can be. Any other one must
+        finish, because Django cannot resume a migration that is half applied.
+        """
         if self._hold is not None and action in ("apply_start", "unapply_start"):
             self._hold.check()
+            self._hold._guard_rows(migration.atomic and connections[self._database].features.can_rollback_ddl)
+        elif self._hold is not None and action in ("apply_success", "unapply_success"):
+            self._hold._guard_rows(False)
         super().migration_progress_callback(action, migration, fake)
 
     def _acquired(self, address: str, database: str, timeout_s: float) -> tauraft.Hold:
