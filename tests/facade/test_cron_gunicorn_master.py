@@ -37,6 +37,15 @@ import app
 from gunicorn.app.wsgiapp import run
 run()
 """
+HOOKS_WITHOUT_QUORUM = """
+import os, signal, threading
+from tauraft_primitives.cron import gunicorn_master
+
+def post_worker_init(worker):
+    import app
+    gunicorn_master.START_WAIT_S, app.cluster.start = 0.1, threading.Event().wait
+    worker.run = lambda: (print("the worker serves", flush=True), os.kill(app.importer, signal.SIGTERM))
+"""
 ASYNC_APPLICATION = """
 import asyncio, tauraft
 
@@ -71,6 +80,11 @@ def test_a_launcher_leaves_its_jobs_to_the_workers_once_it_has_become_the_master
     """The launcher runs the node, so it would get every run."""
     ended = serve(tmp_path, APPLICATION, HOOKS, "launcher.py")
     assert (ended.returncode, ended.stdout.splitlines()[-1]) == (0, "a worker runs the job after the hooks"), ended
+
+
+def test_a_worker_serves_while_its_start_waits_for_a_quorum(tmp_path: Path) -> None:
+    ended = serve(tmp_path, APPLICATION, HOOKS_WITHOUT_QUORUM, "-m gunicorn --preload")
+    assert "the worker serves" in ended.stdout and "is still starting" in ended.stderr, ended
 
 
 def test_an_async_cluster_with_jobs_that_is_open_in_the_master_is_refused(tmp_path: Path) -> None:

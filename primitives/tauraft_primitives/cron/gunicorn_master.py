@@ -8,6 +8,7 @@ that was open in the master, unless the application's own hooks have done so.
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import signal
 import traceback
@@ -17,7 +18,11 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
-from tauraft.handle import AsyncBackgroundWork, BackgroundWork
+from tauraft.handle import AsyncBackgroundWork, BackgroundWork, Tasks
+
+logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
+# A start waits for a quorum. The site may not need one, so a new worker begins to serve after this time.
+START_WAIT_S: Final = 5.0
 
 _ARBITER: Final = "gunicorn.arbiter"
 # The work that workers must start, with the id of the process that has last started it.
@@ -77,7 +82,24 @@ def _start(cluster: Any) -> None:
             f"gunicorn's master has started {cluster!r} and left it open, but a master cannot run cron jobs, and this "
             "worker has no event loop for them yet; start the object only in the application's lifespan"
         )
-    cluster.start()
+    failures: list[Exception] = []
+
+    def start() -> None:
+        try:
+            cluster.start()
+        except errors.AlreadyClosed:
+            pass  # the worker is exiting
+        except Exception as error:
+            logger.error("this worker runs no cron jobs, because it could not start %r: %s", cluster, error)
+            failures.append(error)
+
+    tasks = Tasks()
+    tasks.start(start)
+    tasks.wait(START_WAIT_S)
+    if failures:
+        raise failures[0]
+    if tasks.count:
+        logger.warning("this worker begins to serve requests, although %r is still starting", cluster)
 
 
 if hasattr(os, "register_at_fork"):
