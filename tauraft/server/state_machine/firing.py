@@ -16,6 +16,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.effects.allowance import Allowance
 from tauraft.server.state_machine.effects.reach import STRUCTURAL, is_plain_timer
+from tauraft.server.state_machine.lanes import DueTimer
 from tauraft.server.state_machine.replay.receipts import Receipts
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.scheduler import Scheduler
@@ -104,7 +105,7 @@ class Firing:
 
     def _run_lane(self, name: str, portion: int, allowance: Allowance | None, *, runs_commands: bool = True) -> None:
         """Continue a lane's pass: fire the timers that were due at its start, and then run the commands from before it."""
-        runner, lanes, tables = self._runner, self._lanes, self._tables
+        runner, lanes = self._runner, self._lanes
         current: Pass | None = self._system.passes.get(name) or self._new_pass(name)
         while current is not None:
             lanes.running = name, current
@@ -112,13 +113,8 @@ class Firing:
                 is_plain = is_plain_timer(runner.sessions, runner.now_ns, due.row)
                 if portion <= 0 or not (is_plain or self._may_run_any_code(due.row.payload, allowance)):
                     break
-                tables.begin()
-                tables.writer = SYSTEM
-                self._timers.cancel(name, due.row.key)
-                tables.commit()
-                lanes.fired = due
-                self._run(due.row)
-                lanes.fired = None
+                if not self._fire(due):
+                    break
             elif (waiting := self._first_waiting(name)) is not None and waiting[0][1] <= current.revision:
                 payload = self._scheduler.payload_of(waiting[1])
                 if portion <= 0 or not runs_commands or not self._may_run_any_code(payload, allowance):
@@ -132,6 +128,22 @@ class Firing:
             portion -= 1
         lanes.running = None
         self._store(name, current)
+
+    def _fire(self, due: DueTimer) -> bool:
+        """Fire a lane's timer. Return False if it stays, because it needs a plugin that has an earlier one."""
+        runner, tables, timer = self._runner, self._tables, due.row
+        place = self._system.timer_places[timer.fsm, timer.key]
+        tables.begin()
+        tables.writer = SYSTEM
+        self._timers.cancel(timer.fsm, timer.key)
+        tables.commit()
+        self._lanes.fired, runner.awaited_lane = due, ""
+        self._run(timer)
+        self._lanes.fired = None
+        if not runner.awaited_lane or runner.awaits_cluster_clock:
+            return True
+        runner.in_own_scope(partial(self._timers.put_back, place, timer))
+        return False
 
     def _may_run_any_code(self, payload: bytes, allowance: Allowance | None) -> bool:
         if allowance is None:

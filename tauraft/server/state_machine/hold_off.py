@@ -84,7 +84,7 @@ class HoldOff:
         written = {table.owner for table in self._tables.journal[journal_start::3]}
         fsms = [fsm for name, fsm in runner.fsms.items() if name in written]
         if result[0] is None:
-            must_wait = any(map(_has_holds, fsms))
+            must_wait = any(map(has_holds, fsms))
         else:
             must_wait = self.has_issued_token(first) or self._may_hold(fsms, session_id, exempt)
         if not must_wait:
@@ -103,7 +103,7 @@ class HoldOff:
         """
         runner = self._runner
         if runner.level >= levels.PROLONGS_HOLD_OFF and any(
-            kind is AnswerKind.VALUE and (fsm := runner.wake(waiting.fsm)) is not None and _has_holds(fsm)
+            kind is AnswerKind.VALUE and (fsm := runner.wake(waiting.fsm)) is not None and has_holds(fsm)
             for _, waiting, kind, _ in runner.effects
         ):
             return False
@@ -132,5 +132,5 @@ def _plugins_of(message: Message[Any]) -> list[str]:
     return sorted({names_of(part)[0] for part in parts}) or [message.fsm]
 
 
-def _has_holds(fsm: FSM) -> bool:
+def has_holds(fsm: FSM) -> bool:
     return isinstance(fsm, IssuesTokens) or bool(fsm.session_ended_handlers())

@@ -129,6 +129,7 @@ class Runner:
         self._is_postponed: bool | None = None
         self._has_caller = False  # whether a command is running that can wait for a lane, unlike that of a timer
         self.awaited_lane = ""  # the plugin for whose overdue timers the last command must wait
+        self.awaits_cluster_clock = False  # whether the last command's timer must wait for its deadline on that clock
         self._query_waits = False  # whether a query is running that can wait for overdue timers
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
@@ -229,7 +230,8 @@ class Runner:
         suspended = self.why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
-        if (self.system.passes.rows or self.system.data_timers.rows) and not self.checks_deadlines(query.fsm):
+        may_wait = self.system.passes.rows or self.system.data_timers.rows or self.lanes.fired
+        if may_wait and not self.checks_deadlines(query.fsm):
             self.wait_for_timers(query.fsm)
         if self.paused and self._must_wait_for(query.fsm):
             raise self._postpone()
@@ -247,11 +249,25 @@ class Runner:
 
     def wait_for_timers(self, name: str) -> None:
         """Make the running command or query wait if it can, and the plugin has overdue timers (SAFETY 124)."""
-        if self._has_caller and self.lanes.must_wait(name):
+        if (self._has_caller and self.lanes.must_wait(name)) or self._overtakes_timer_of(name):
             self._is_postponed, self.awaited_lane = True, name
             raise why_behind(name)
         if self._query_waits and not self.tables.in_scope and self.lanes.has_overdue_data(name, self.data_ns):
             raise Behind(name, self.data_ns)
+
+    def _overtakes_timer_of(self, name: str) -> bool:
+        """Return whether the running timer is another plugin's, and ``name`` has an earlier one that has yet to fire."""
+        fired = self.lanes.fired
+        if fired is None or fired.row.fsm == name or self._is_postponed is None:
+            return False
+        first = self.lanes.first(name, self.wall_ns, self.data_ns)
+        return first is not None and first.wall_ns < fired.wall_ns
+
+    def wait_for_cluster_clock(self, reader: str) -> None:
+        """Postpone the running timer if its own plugin reads that clock, which is behind its deadline (SAFETY 123)."""
+        fired = self.lanes.fired
+        if fired is not None and fired.row.fsm == reader and self._is_postponed is not None:
+            self._is_postponed = self.awaits_cluster_clock = True
 
     def times_of(self, name: str) -> tuple[int, int]:
         """Return what a plugin's command or timer sees on the wall clock and on the data clock."""
@@ -522,6 +538,7 @@ class Runner:
         first, commands = self.revision + 1, self.user_commands
         effects, order, lines = len(self.effects), self.timers.order, len(self.log_lines)
         self._is_postponed, self._has_caller, self.awaited_lane = False, session_id is not None, ""
+        self.awaits_cluster_clock = False
         try:
             result = self.attempt(run or self.run_command, message, session_id, sequence)
         except MemoryError as error:
@@ -791,7 +808,7 @@ class Runner:
         self.revision += 1
         if type(message) is Barrier:
             return self.revision, False
-        if self.system.passes.rows and not self.checks_deadlines(message.fsm):
+        if (self.system.passes.rows or self.lanes.fired) and not self.checks_deadlines(message.fsm):
             self.wait_for_timers(message.fsm)
         if self.paused and (message.fsm == self.paused or message.fsm in self.system.overdue.rows):
             raise self._postpone()

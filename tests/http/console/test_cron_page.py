@@ -103,9 +103,9 @@ def test_a_running_job_is_listed_with_its_duration_and_its_time_zone(reader: Vis
 
 
 @pytest.mark.slow
-def test_an_interval_has_no_time_zone(reader: Visitor) -> None:
+def test_an_interval_of_whole_days_shows_its_time_zone(reader: Visitor) -> None:
     for page in reader.see("cron", search="train"), reader.see("cron", name="train"):
-        assert "@every 365d" in page and "Seoul" not in page
+        assert "@every 365d" in page and "Asia/Seoul" in page
 
 
 def test_schedules_are_searched_and_listed_in_pages(reader: Visitor) -> None:

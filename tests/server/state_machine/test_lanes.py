@@ -62,12 +62,32 @@ Auctions, Other = make_plugin("acme.auctions"), make_plugin("acme.other")
 
 
 class Agent(FSM, name="acme.agent", reads=[Auctions]):
+    found: Table[None, int]
+
     @applies
     def bid(self, context: Context) -> int:
         try:
             return context.run(Auctions.bid())
         except Exception:
             return -1
+
+    @applies
+    def bid_at(self, context: Context, at_ns: int) -> None:
+        context.schedule("bid", at_ns, Agent.note(), clock="wall")
+
+    @applies
+    def note(self, context: Context) -> None:
+        self.found[None] = len(context.read(Auctions).ends)
+
+    @applies
+    def reserve(self, context: Context, is_checked: bool) -> None:
+        self.found[None] = context.now_ns + 60 * SECOND_NS
+        context.schedule("end", timedelta(seconds=60), Agent.end(is_checked))
+
+    @applies
+    def end(self, context: Context, is_checked: bool) -> None:
+        if not is_checked or context.now_ns >= self.found[None]:
+            del self.found[None]
 
     @applies
     def count(self, context: Context) -> int:
@@ -148,6 +168,37 @@ def test_a_command_that_only_reaches_the_plugin_through_another_waits_too(house)
     assert not any(reply.is_done for reply in replies) and not house.fsm(KeyValue).kv
     finish(house)
     assert replies[0].value > 0 and replies[1].value == 0 and len(replies[2].value) == 2
+
+
+@pytest.mark.parametrize("entries", [0, 1])
+@pytest.mark.parametrize("count", [1, MANY])
+def test_a_timer_waits_for_the_earlier_timers_of_a_plugin_that_it_needs(house, count, entries):
+    alice = house.open()
+    alice.run(Auctions.open(count))
+    alice.run(Agent.bid_at(house.wall_ns + 5 * SECOND_NS))
+    for _ in range(entries):  # the entry's index decides which lane is first
+        house.system(Tick())
+    jump(house)
+    finish(house)
+    assert house.fsm(Agent).found[None] == 0
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_a_timer_whose_handler_reads_the_cluster_clock_waits_for_that_clock(house, is_checked):
+    house.open().run(Agent.reserve(is_checked))
+    house.stop(3_600)
+    assert bool(house.fsm(Agent).found) == is_checked
+    house.advance(61)
+    assert not house.fsm(Agent).found
+
+
+def test_a_timer_from_below_level_8_counts_later_stops():
+    house = Harness(Auctions, Agent, level=7)
+    house.open().run(Agent.reserve(False))
+    house.raise_level(8)
+    house.advance(1)
+    house.stop(3_600)
+    assert not house.fsm(Agent).found
 
 
 def test_waiting_commands_keep_their_order_and_can_time_out(house):

@@ -40,13 +40,13 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 class CommandContext:
     """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
 
-    __slots__ = ("_machine", "_random", "attachments", "caller", "fsm", "index", "message", "now_ns", "proposer",
+    __slots__ = ("_machine", "_random", "attachments", "caller", "fsm", "index", "message", "proposer",
                  "revision", "sequence", "session", "term")  # fmt: skip
 
     def __init__(self, machine: Runner) -> None:
         self._machine = machine
         self._random: Random | None = None
-        self.revision = self.index = self.term = self.now_ns = 0
+        self.revision = self.index = self.term = 0
         self.session: int | None = None
         self.sequence = 0
         self.proposer = ""
@@ -70,6 +70,13 @@ class CommandContext:
     @property
     def level(self) -> int:
         return self._machine.level
+
+    @property
+    def now_ns(self) -> int:
+        machine = self._machine
+        if (fired := machine.lanes.fired) is not None and fired.row.cluster_ns > machine.now_ns:
+            machine.wait_for_cluster_clock(self.fsm)
+        return machine.now_ns
 
     @property
     def wall_ns(self) -> int:
@@ -145,6 +152,7 @@ class CommandContext:
             if advice := missing_call(command):
                 error.add_note(advice)  # the text must stay: the handler may have stored it
             raise
+        has_no_clock, cluster_ns = clock is None, 0
         if isinstance(at_ns, (timedelta, datetime)):
             if self.level < TYPED_ARGUMENTS:
                 # This is the error of released versions. Its text must stay, because the handler may have stored it.
@@ -154,25 +162,27 @@ class CommandContext:
                     error.add_note(self._needs_level("schedule", at_ns))
                     raise
             # A duration counts from the real time, also during a pass.
-            at_ns, clock = deadline_of(at_ns, clock, self.now_ns, self._machine.data_ns)
+            at_ns, clock = deadline_of(at_ns, clock, self._machine.now_ns, self._machine.data_ns)
         elif not is_bundled(self.fsm) and (fsm := self._machine.fsms.get(self.fsm)) is not None:
             _, handler = self._machine.monitor.running or ("", "")
-            now_ns = self.data_ns if clock == "data" else self.now_ns
+            now_ns = self.data_ns if clock == "data" else self._machine.now_ns
             self._machine.timer_units.check(
                 type(fsm), handler, command.tag, at_ns, clock == "wall", now_ns, self.wall_ns
             )
         if clock != "wall" and (clock != "data" or self.level < levels.HAS_LANES):
             clock = "cluster"
         deadline_ns = self._unless_overdue(key, at_ns, clock)
+        if clock == "data" and has_no_clock and not is_bundled(self.fsm):
+            cluster_ns = deadline_ns - self._machine.system.stopped_ns
         # The timer table belongs to the system, but is written in the running command's transaction. If the command is
         # rolled back, its timers are too.
-        self.as_system(lambda: self._machine.timers.schedule(self.fsm, key, deadline_ns, payload, clock))
+        self.as_system(lambda: self._machine.timers.schedule(self.fsm, key, deadline_ns, payload, clock, cluster_ns))
 
     def _unless_overdue(self, key: str, at_ns: int, clock: TimerClock) -> int:
         """Return ``at_ns``, or a later deadline that queues an overdue timer behind those that are already due."""
         machine = self._machine
         if clock == "cluster":
-            clock_ns = seen_ns = self.now_ns
+            clock_ns = seen_ns = self._machine.now_ns
         elif self.level < levels.HAS_LANES:
             clock_ns, seen_ns = machine.wall_ns, machine.present.seen_by(self.fsm, machine.wall_ns)
         else:
@@ -265,9 +275,9 @@ class SessionlessContext(CommandContext):
         """Prepare this context to stand in for ``usual`` during one command, and return it.
 
         This is for a command whose caller has no session, such as an HTTP request that acquires nothing. The current
-        log entry's index, term, cluster time and proposer are copied from ``usual``.
+        log entry's index, term and proposer are copied from ``usual``.
         """
-        self.index, self.term, self.now_ns, self.proposer = usual.index, usual.term, usual.now_ns, usual.proposer
+        self.index, self.term, self.proposer = usual.index, usual.term, usual.proposer
         self.readers.clear()
         return self
 

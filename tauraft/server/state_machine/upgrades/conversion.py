@@ -121,7 +121,6 @@ class Conversion:
         context, before_bytes = runner.context, tables.size_bytes()
         old_index_bytes = local_bytes([successor.old])
         context.index, context.term, context.proposer = index, term, proposer
-        context.now_ns = runner.now_ns
         tables.consist_of([table for table in tables if not table.is_staged])
         with self._activation.undoing_upgrades():
             runner.revision += 1

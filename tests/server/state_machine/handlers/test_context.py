@@ -87,7 +87,8 @@ def test_a_typed_time_sets_the_same_timer_as_its_nanoseconds(when, at_ns, clock)
         harness, answer = played(lambda context: context.schedule(*arguments, **named))
         assert answer == "None"
         assert (NAME, "k") in harness.machine.system.timer_places
-        return harness.machine.system.timer_places[NAME, "k"], dict(harness.machine.system.timers_on(clock))
+        place = harness.machine.system.timer_places[NAME, "k"]
+        return place, harness.machine.system.timer_at(place).payload
 
     expected = timers(key="k", at_ns=at_ns, command=APPEND, clock=clock)
     assert timers("k", when, APPEND) == timers("k", when, APPEND, clock=clock) == expected
