@@ -24,8 +24,10 @@ document.addEventListener("submit", event => {
   if (grave && !confirm(`${grave.textContent}? This cannot be undone.`)) event.preventDefault();
 });
 
-// Do not disturb a visitor who is typing or selecting.
-const isBusy = () => page.contains(document.activeElement) && document.activeElement.matches("input, textarea") || !getSelection().isCollapsed;
+// Do not disturb a visitor who is typing, is still in a form that they have filled in, or is selecting.
+const isFilledIn = form => [...form?.querySelectorAll("input, textarea") ?? []].some(field => field.value !== field.defaultValue);
+const isEditing = focused => page.contains(focused) && (focused.matches("input, textarea") || isFilledIn(focused.form));
+const isBusy = () => isEditing(document.activeElement) || !getSelection().isCollapsed;
 
 function place(fresh) {
   const at = [...page.querySelectorAll("a, button, summary")].indexOf(document.activeElement);
