@@ -1,4 +1,4 @@
-"""Decides how a hold or claim ends if a database transaction has written under it (SAFETY 130).
+"""Decides how a hold or claim ends if a database transaction has written under it (SAFETY 126).
 
 Each hold has a ``Use``, which lasts from its acquisition to its release. The modules of
 ``tauraft_integrations.databases`` report statements, commits and rollbacks to a ``DatabaseTransaction``. A write *ties* the

@@ -56,7 +56,7 @@ def test_a_start_in_a_zone_without_a_name_needs_a_timezone():
     ],
 )
 def test_a_declared_start_in_the_present_does_not_postpone_an_interval(spec, earlier, delay, is_kept, caplog):
-    """Covers: SAFETY 152."""
+    """Covers: SAFETY 129."""
     now = datetime.now(UTC)
     with MemoryCluster() as cluster:
         cluster.schedules.put("job", "@every 1h", start=now - earlier)
@@ -72,7 +72,7 @@ def outdated() -> Put:
 
 
 def test_a_process_that_runs_jobs_sends_its_newer_rules():
-    """Covers: SAFETY 151."""
+    """Covers: SAFETY 128."""
     with MemoryCluster() as cluster:
         assert cluster.submit(outdated()).next_at.hour == 5
         cluster.cron(None, name="other")(print)

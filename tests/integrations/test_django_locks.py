@@ -1,4 +1,4 @@
-"""Counts under a lock in three gunicorn workers, on a real PostgreSQL and with ``ATOMIC_REQUESTS`` (SAFETY 130)."""
+"""Counts under a lock in three gunicorn workers, on a real PostgreSQL and with ``ATOMIC_REQUESTS`` (SAFETY 126)."""
 
 from __future__ import annotations
 

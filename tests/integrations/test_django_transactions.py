@@ -1,4 +1,4 @@
-"""Tests that holds and claims respect Django's transactions (SAFETY 130). The soak tier repeats this on PostgreSQL."""
+"""Tests that holds and claims respect Django's transactions (SAFETY 126). The soak tier repeats this on PostgreSQL."""
 
 from __future__ import annotations
 

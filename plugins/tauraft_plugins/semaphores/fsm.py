@@ -1,7 +1,7 @@
 """The state machine for semaphores, which grant permits first come, first served.
 
 Each caller passes a *size*, which is the total number of permits that it allows. A request is admitted by the lowest size
-among the holders and its caller, and ``Resize`` overrides the callers' sizes (SAFETY 141). Below the cluster level
+among the holders and its caller, and ``Resize`` overrides the callers' sizes (SAFETY 127). Below the cluster level
 ``FOLLOWS_CALLERS``, a caller must pass the pool's original or current size, and otherwise gets ``Mismatch``.
 
 A request for more permits than are available waits and blocks the requests behind it, so that large requests do not

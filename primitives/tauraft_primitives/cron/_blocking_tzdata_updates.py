@@ -1,5 +1,5 @@
 # Generated from tauraft_primitives.cron.tzdata_updates by `python -m tauraft.util.twin`; change that file, not this one.
-"""Sends the cluster the rules of the time zones for which this process has a newer tzdata (SAFETY 151).
+"""Sends the cluster the rules of the time zones for which this process has a newer tzdata (SAFETY 128).
 
 No program declares a stored schedule again, so each process that runs jobs does this when it starts.
 

@@ -70,7 +70,7 @@ def is_present(start: datetime | None) -> bool:
 
 
 def with_stored_start(declare: Declare, stored: Described | None) -> Declare:
-    """Return ``declare`` with the earlier start of the ``stored`` job, if that has the same interval (SAFETY 152)."""
+    """Return ``declare`` with the earlier start of the ``stored`` job, if that has the same interval (SAFETY 129)."""
     if stored is None or stored.plan.start_us is None or declare.plan.start_us is None:
         return declare
     if not declare.schedule.every_us or stored.job.spec != declare.schedule.text:

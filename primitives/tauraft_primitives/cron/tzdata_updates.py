@@ -1,4 +1,4 @@
-"""Sends the cluster the rules of the time zones for which this process has a newer tzdata (SAFETY 151).
+"""Sends the cluster the rules of the time zones for which this process has a newer tzdata (SAFETY 128).
 
 No program declares a stored schedule again, so each process that runs jobs does this when it starts.
 

@@ -1,4 +1,4 @@
-"""Keeps the newest rules of each time zone, and moves the jobs to them (SAFETY 151).
+"""Keeps the newest rules of each time zone, and moves the jobs to them (SAFETY 128).
 
 From level 8 on, the cluster stores a zone's rules once, and a job's row names the *edition* that its times are computed
 by. New rules arrive with a schedule or with ``UpdateZones``. A timer then walks through all jobs in batches, and each job

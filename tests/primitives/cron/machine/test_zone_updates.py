@@ -1,4 +1,4 @@
-"""Tests that whole days keep their local time, and that jobs move to new rules of their zones (SAFETY 151)."""
+"""Tests that whole days keep their local time, and that jobs move to new rules of their zones (SAFETY 128)."""
 
 from __future__ import annotations
 

@@ -200,7 +200,7 @@ class Semaphores(HoldSubject):
                         self._check_sizes(hold, size)
 
     def _check_sizes(self, hold: AsyncHold, size: int) -> None:
-        """Record a new hold of one permit, and check that no holder is among more holders than it allows (SAFETY 141)."""
+        """Record a new hold of one permit, and check that no holder is among more holders than it allows (SAFETY 127)."""
         sizes = {one: its for one, its in (self._sizes[hold.name] | {hold: size}).items() if passes(one)}
         self._sizes[hold.name] = sizes
         self.require(
