@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from datetime import timedelta
 from itertools import count
@@ -20,8 +20,10 @@ from tauraft.fsm.tables import PROGRESS_ROWS
 from tauraft.limits import SECOND_NS
 from tauraft.node.plugins import watchdog
 from tauraft.node.plugins.deaths import HandlerDeaths
-from tauraft.protocol.system import Close, Open, Resume, Suspend
-from tauraft.server.state_machine import AWAITED, HandlerMonitor, Item, load_plugins
+from tauraft.protocol.system import Close, Open, Resume, Suspend, Transaction
+from tauraft.server.replica.proposing.pacing import FEWEST_AT_ONCE
+from tauraft.server.state_machine import AT_ONCE, AWAITED, HandlerMonitor, Item, load_plugins
+from tauraft.server.state_machine.firing import Firing
 from tauraft.server.state_machine.handlers import guard
 from tauraft.util.helper_threads import is_helper_thread
 from tests.server.replica.cluster import Cluster
@@ -232,6 +234,24 @@ def test_commands_that_an_entry_has_no_time_for_keep_their_order(rig: Rig) -> No
     assert rig.sacks == ["rye"] and not rig.has_answered(put)
     rig.cluster.tick(10)
     assert rig.sacks == ["rye", "oats", "spelt"] and rig.has_answered(put) and not rig.leader.proposer.pending
+
+
+@pytest.mark.parametrize(("timer_s", "last_portions"), [(0.0, [AT_ONCE] * 3), (0.004, [FEWEST_AT_ONCE] * 3)])
+def test_slow_timers_of_a_bundled_plugin_fire_in_smaller_portions(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, timer_s: float, last_portions: list[int]
+) -> None:
+    machine, fire, fired = rig.leader.machine, Firing._fire, Counter[int]()
+
+    def fire_slowly(firing: Firing, due: Any) -> bool:
+        if firing is machine._firing:
+            rig.spend(timer_s)(None)
+            fired[firing._runner.context.index] += 1
+        return fire(firing, due)
+
+    monkeypatch.setattr(Firing, "_fire", fire_slowly)
+    rig.run(Transaction(tuple(encode_message(Put(f"k{number}", b"", ttl=1)) for number in range(250))))
+    rig.cluster.tick(30)
+    assert fired.total() == 250 and list(fired.values())[-4:-1] == last_portions
 
 
 def test_bundled_commands_pass_slow_timers_and_the_plugins_own_commands_do_not(rig: Rig) -> None:

@@ -27,6 +27,9 @@ from tauraft.util.names import is_bundled
 
 TIMER_NS: Final = 100_000  # a generous estimate of the time to run one timer
 MOST_AT_ONCE: Final = MAX_FIRED_PER_ENTRY - AT_ONCE
+# A call needs several turns of the event loop, and each of them may fire a portion of timers.
+PORTION_NS: Final = 20_000_000
+FEWEST_AT_ONCE: Final = 10
 WARNS_EVERY_NS: Final = 60 * SECOND_NS
 _log = get_logger("tauraft.plugins")
 
@@ -54,6 +57,7 @@ class Pacing:
         self._lanes = LaneWatch(machine)
         self._backlogs: dict[bool, Backlog] = {}  # by whether it is the wall clock's
         self._is_now_held = False
+        self._affordable = MOST_AT_ONCE  # about how many of the recent timers fire within ``PORTION_NS``
         self._warns_ns = 0  # the earliest time for the next warning about a bundled plugin's backlog
         cluster_clock.next_deadline_ns, cluster_clock.on_heard = machine.timers.next_shared_ns, self._stops.heard
 
@@ -83,7 +87,18 @@ class Pacing:
     @property
     def more_timers(self) -> int:
         """The ``more_timers`` of the next entry."""
-        return self._at_once() - AT_ONCE if self._machine.system.passes.rows else 0
+        if not (passes := self._machine.system.passes.rows):
+            return 0
+        # The timers of other plugins have a limit of time instead (``effects.allowance``).
+        return (min(self._at_once(), self._affordable) if all(map(is_bundled, passes)) else self._at_once()) - AT_ONCE
+
+    def timers_took(self, time_ns: int) -> None:
+        """Adapt the portions of bundled plugins to the time that an entry's timers have taken."""
+        aim_ns = max(PORTION_NS, self._queue.way_ns)
+        if time_ns > 2 * aim_ns:
+            self._affordable = max(FEWEST_AT_ONCE, min(self._affordable, self._at_once()) // 2)
+        elif time_ns < aim_ns // 2:
+            self._affordable = min(MOST_AT_ONCE, 2 * self._affordable)
 
     def is_log_current(self) -> bool:
         """Return whether the applied state has the real time, so that a read shows nothing overdue (SAFETY 123)."""
