@@ -46,6 +46,12 @@ def test_a_step_expires_nothing_if_the_next_leader_dies_before_its_first_entry()
 
 
 @pytest.mark.slow
+def test_a_stop_counts_in_full_soon_after_a_step_back_that_the_leader_has_noticed_in_two_parts() -> None:
+    broken_clock, _, _, step, _, stop, *_ = play_outages(1094, rounds=2).faults
+    assert "is off by" in broken_clock and step.endswith("step_back") and stop.endswith("stop")
+
+
+@pytest.mark.slow
 def test_level_7_holds_the_time_back_and_shows_overdue_data() -> None:
     with pytest.raises(SeedFailed) as failure:
         play_outages(4, events=["sleep"], newest_level=7)

@@ -29,7 +29,7 @@ EXPIRED_EARLY: Final = "data expired early"
 ENDED_EARLY: Final = "a hold ended early"
 
 SESSION_TTL_S: Final = 600  # longer than the simulated time of a run
-TIMEOUT_S: Final = 30
+TIMEOUT_S: Final = 100  # a program may sleep through two of the shortest outages, and keep its session
 LIFETIMES_S: Final = (1, 2, 5, 60, 1_800, 3 * 3_600, 24 * 3_600, 100 * 3_600)
 HOLDS_S: Final = (2, 5, 20, 300)
 

@@ -8,6 +8,7 @@ from typing import Literal
 
 from tauraft.fsm import FSM, Context, QueryContext, Table, answers, applies
 from tauraft.limits import SECOND_NS
+from tauraft.server.state_machine.timers import GAP_NS
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,8 @@ class Bookings(FSM, name="acme.bookings"):
             context.schedule(key, due_ns, Bookings.expire(key, clock, due_ns, links, link_s), clock="wall")
         elif links:
             due_ns += link_s * SECOND_NS
+            if link_s * SECOND_NS <= GAP_NS:  # after a shorter pause, an overdue timer with the same key is delayed
+                key += "+"
             on: Literal["wall", "data"] = "wall" if clock == "wall" else "data"
             context.schedule(key, due_ns, Bookings.expire(key, clock, due_ns, links - 1, link_s), clock=on)
         elif self.seats[name] > 1:
