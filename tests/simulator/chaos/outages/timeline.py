@@ -17,7 +17,7 @@ import trio
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.clock import SET_BACK_NS, WALL_BOUND_NS
 from tauraft.simulator.clock import EPOCH_NS, SimulatedClock
-from tauraft.simulator.world import CLOCK_RATES, FAR_S, World
+from tauraft.simulator.world import CLOCK_RATES, World
 
 DRIFT: Final = max(CLOCK_RATES) - 1
 READ_LAG_S: Final = 0.15  # the 100 ms by which a read may lag, and a message's delay
@@ -73,8 +73,8 @@ class Timeline:
 
     def break_clock(self, clock: SimulatedClock, error_s: float) -> None:
         """Give one of several members a wall clock that is far off. As the leader, it stays near the others' clocks."""
-        age_s = self._world.timing.heartbeat_s + max(FAR_S)  # of the leader's knowledge of their clocks
-        self._wall_error_s += WALL_BOUND_NS / SECOND_NS + age_s
+        # It may be that far from their last readings, which it uses for as long again if it is cut off.
+        self._wall_error_s += 2 * WALL_BOUND_NS / SECOND_NS
         clock.wall_offset_s += error_s
 
     def skip(self, length_s: float, *, is_asleep: bool, with_programs: bool) -> None:
