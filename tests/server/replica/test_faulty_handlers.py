@@ -43,9 +43,10 @@ class Mill(FSM, name=NAME):
         WORK.get(grain, bool)(self)
 
     @applies
-    def plan(self, context: Context, grain: str, timers: int) -> None:
+    def plan(self, context: Context, grain: str, timers: int, is_hold: bool = False) -> None:
         for number in range(timers):
-            context.schedule(str(number), timedelta(seconds=0.2), Mill.grind(grain))
+            clock = "cluster" if is_hold else None
+            context.schedule(str(number), timedelta(seconds=0.2), Mill.grind(grain), clock=clock)
 
     @applies
     def keep_grinding(self, context: Context, grain: str) -> None:
@@ -254,9 +255,10 @@ def test_slow_timers_of_a_bundled_plugin_fire_in_smaller_portions(
     assert fired.total() == 250 and list(fired.values())[-4:-1] == last_portions
 
 
-def test_bundled_commands_pass_slow_timers_and_the_plugins_own_commands_do_not(rig: Rig) -> None:
+@pytest.mark.parametrize("is_hold", [False, True], ids=["data", "cluster"])
+def test_bundled_commands_pass_slow_timers_and_the_plugins_own_commands_do_not(rig: Rig, is_hold: bool) -> None:
     WORK["rye"] = rig.spend(0.5)
-    rig.run(Mill.plan("rye", 20))
+    rig.run(Mill.plan("rye", 20, is_hold))
     rig.cluster.tick(3)
     rig.run(Put("k", b""), session=1)
     assert 0 < len(rig.sacks) <= 3
