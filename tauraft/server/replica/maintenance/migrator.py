@@ -40,6 +40,7 @@ class Migrator:
         self.due_ns = NEVER_NS
         self._replica, self._raft, self._machine = replica, replica.raft, replica.machine
         self._proposed = 0, 0  # the term and the index of the last entry
+        self._waiting: tuple[int, int] | None = None  # the index and term of a switch that is rehearsed but not proposed
         self._rests_after: Migration | None = None
         self._rests_until_ns = 0
 
@@ -62,7 +63,7 @@ class Migrator:
             elif not replica.upgrades.offers.is_declined((machine.paused, row.version, row.digest)):
                 if raft.last_index > machine.applied_index:
                     return True
-                self._switch(row)
+                return self._switch(row)
         except ProposalDropped:  # Leadership is being transferred, or too many bytes are uncommitted.
             self.due_ns = self._rests_until_ns = replica.clock_ns() + RETRY_NS
         return False
@@ -74,12 +75,18 @@ class Migrator:
         measured_ns = rest_ns(self._replica.applying.portion_ns, self._replica.health.members().values())
         return measured_ns or self._machine.activation.between_portions_ns
 
-    def _switch(self, row: Migration) -> None:
+    def _switch(self, row: Migration) -> bool:
+        """Rehearse the switch, and propose it. Return True if it must first wait for the time, as the next entry."""
         replica, machine = self._replica, self._machine
-        rehearse = partial(machine.conversion.rehearse, machine.applied_index + 1, self._raft.term, replica.peer_id)
-        replica.applying.run_long(rehearse)
+        entry, waiting, self._waiting = (machine.applied_index + 1, self._raft.term), self._waiting, None
+        if waiting != entry:
+            replica.applying.run_long(partial(machine.conversion.rehearse, *entry, replica.peer_id))
         if not machine.conversion.objection:
+            if not replica.proposer.pacing.knows_time:  # a long rehearsal outlasts the voters' clock readings
+                self._waiting, self.due_ns = entry, replica.clock_ns() + RETRY_NS
+                return True
             command = Activate(
                 machine.paused, row.version, row.digest, row.package, row.trial, machine.conversion.rehearsed
             )
             self._proposed = self._raft.term, replica.proposer.propose_alone(command)
+        return False

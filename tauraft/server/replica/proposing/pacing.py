@@ -79,6 +79,11 @@ class Pacing:
         return now_ns, wall_ns
 
     @property
+    def knows_time(self) -> bool:
+        """Whether an entry can be stamped now."""
+        return self._knows_time(self._clock.boottime_ns())
+
+    @property
     def new_stopped_ns(self) -> int:
         """The ``stopped_ns`` of the entry that was just stamped."""
         total_ns = self._stops.total_ns
