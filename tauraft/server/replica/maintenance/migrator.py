@@ -40,7 +40,7 @@ class Migrator:
         self.due_ns = NEVER_NS
         self._replica, self._raft, self._machine = replica, replica.raft, replica.machine
         self._proposed = 0, 0  # the term and the index of the last entry
-        self._waiting: tuple[int, int] | None = None  # the index and term of a switch that is rehearsed but not proposed
+        self._waiting: tuple[int, int] | None = None  # the index and term of a rehearsed switch
         self._rests_after: Migration | None = None
         self._rests_until_ns = 0
 
