@@ -31,23 +31,22 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
-from tauraft.limits import MAX_RESULT_BYTES, SQL_MEMORY_BYTES
-from tauraft.protocol.sql_values import pack_rows
+from tauraft.errors import Compacted, Refused, Unavailable
+from tauraft.limits import SQL_MEMORY_BYTES
 from tauraft.records import dataclass
 from tauraft.server.sql.columns import identifier, literal
 from tauraft.server.sql.encoded import ENCODED
 from tauraft.server.sql.history import HEAD, RESHAPED
+from tauraft.server.sql.json_text import MACROS, searchable
+from tauraft.server.sql.results import fetch
 
 if TYPE_CHECKING:
     import duckdb
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-MAX_ROWS = 100_000
 # DuckDB receives text in pieces of about this size, and splits them into lines without holding the GIL. Loading 4,096
 # lines takes 7 ms, during which other threads wait at most 2 ms.
 _PIECE_BYTES = 512 << 10
-_CHUNK_ROWS = 500
 _THREADS = 2
 _ROW_BYTES = 50  # what a row of the state takes besides its key and value
 _MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not convert, whatever its size
@@ -78,7 +77,7 @@ _UPDATE = """
 """
 _HISTORY = f"""
     SELECT revision, make_timestamptz("at") AS "at", view,
-        CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE key END AS key, CAST(new AS JSON) AS value
+        CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE key END AS key, {searchable("new")} AS value
     FROM internal.changes WHERE view <> '{RESHAPED}'
 """
 _IS_ENCODED = " OR ".join(f"starts_with(coalesce({one}, ''), '{ENCODED}')" for one in ("key", "old", "new"))
@@ -141,7 +140,7 @@ class Database:
         # Set the time zone globally, because each cursor would otherwise use the host's.
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
         self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
-        self._writer.execute(_TABLES)
+        self._writer.execute(_TABLES + MACROS)
         self.set_sealed([])
         if directory is not None:
             self._writer.execute(f"SET allowed_directories = [{literal(directory)}]")
@@ -363,7 +362,8 @@ class Cursor:
                 self._database.show_past(cursor, question.as_of)
             cursor.execute("BEGIN TRANSACTION READ ONLY")
             try:
-                return _fetch(cursor, question)
+                (index,) = _one(cursor, 'SELECT "index" FROM internal.stand')
+                return Result(*fetch(cursor, quote_at(question.query), list(question.parameters)), index)
             finally:
                 with suppress(duckdb.Error):
                     cursor.execute("ROLLBACK")
@@ -454,67 +454,6 @@ def quote_at(query: str) -> str:
 
 def _view(name: str, select: str, *, temporary: bool = False) -> str:
     return f"CREATE OR REPLACE {'TEMP ' if temporary else ''}VIEW {identifier(name)} AS {select}"
-
-
-def _fetch(cursor: duckdb.DuckDBPyConnection, question: Question) -> Result:
-    (index,) = _one(cursor, 'SELECT "index" FROM internal.stand')
-    parameters = list(question.parameters)
-    query = _with_zoneless_times(cursor, quote_at(question.query), parameters)
-    cursor.execute(query, parameters)
-    described = cursor.description or ()
-    columns, types = tuple(column[0] for column in described), tuple(str(column[1]) for column in described)
-    chunks, rows, size = [], 0, 0
-    while chunk := cursor.fetchmany(_CHUNK_ROWS):
-        try:
-            packed = pack_rows(chunk)
-        except TypeError as error:
-            raise Refused("sql", f"{error}; cast it to VARCHAR") from error
-        chunks.append(packed)
-        rows += len(chunk)
-        size += len(packed)
-        if rows > MAX_ROWS or size > MAX_RESULT_BYTES:
-            raise TooLarge(
-                f"the result has more than {MAX_ROWS} rows or {MAX_RESULT_BYTES >> 20} MiB; nothing is returned: "
-                "add LIMIT, or aggregate in SQL",
-                option="query",
-            )
-    return Result(columns, types, tuple(chunks), index)
-
-
-def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]) -> str:
-    """Rewrite the query so that it returns TIMESTAMP instead of TIMESTAMPTZ columns.
-
-    DuckDB would need pytz to return a TIMESTAMPTZ to Python. No information is lost, because the session's time zone is
-    UTC.
-    """
-    import duckdb
-
-    zoned = "TIMESTAMP WITH TIME ZONE"
-    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
-        return query
-    inner = _without_semicolons(query)
-    described = cursor.execute(f"DESCRIBE FROM ({inner}\n)", parameters).fetchall()
-    if not any(zoned in kind for _, kind, *_ in described):
-        return query
-    casts = ", ".join(
-        f"CAST(c{place} AS {kind.replace(zoned, 'TIMESTAMP')}) AS {identifier(name)}"
-        if zoned in kind
-        else f"c{place} AS {identifier(name)}"
-        for place, (name, kind, *_) in enumerate(described)
-    )
-    names = ", ".join(f"c{place}" for place in range(len(described)))
-    return f"SELECT {casts} FROM ({inner}\n) AS q({names})"
-
-
-def _without_semicolons(query: str) -> str:
-    """Remove the semicolons around a single statement, so that it can be a subquery. Comments may follow them."""
-    import duckdb
-
-    text = bytearray(query.encode())
-    for offset, _ in duckdb.tokenize(query):
-        if text[offset : offset + 1] == b";":
-            text[offset] = ord(" ")
-    return text.decode()
 
 
 def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
