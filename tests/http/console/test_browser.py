@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shutil
 import subprocess
 import sys
 import threading
@@ -20,35 +19,19 @@ import tauraft
 import tauraft.http
 from tauraft.types import Owner
 from tauraft_primitives.console.messages import AdmitOperator, WhereServed, hash_of
+from tests.http.console.browsers import DESK, IN_CHROMIUM, PHONE, go, opened
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import NAMESPACE, Nodes, get
 from tests.polling import wait_until
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
+    from playwright.sync_api import Browser
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium here (Debian's package: chromium)"),
-]
+pytestmark = IN_CHROMIUM
 PAGES = (
     "cluster", "locks", "locks?name=invoice-1", "queues", "queues?name=mail", "cron", "cron?name=cleanup", "elections", "groups", "barriers", "kv",
     "kv?name=config/1", "tables", "tables?name=tauraft_locks_holds", "sql?query=SELECT at, revision FROM history",
 )  # fmt: skip
-PHONE = {"width": 360, "height": 740}
-DESK = {"width": 1280, "height": 800}
-PATIENCE_MS = 30_000
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    from playwright.sync_api import sync_playwright
-
-    with sync_playwright() as playwright:
-        started = playwright.chromium.launch(executable_path=CHROMIUM)
-        yield started
-        started.close()
 
 
 @pytest.fixture(scope="module")
@@ -94,22 +77,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tauraft.Cluste
 def address(cluster: tauraft.Cluster) -> Iterator[str]:
     with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         yield server.address
-
-
-def opened(browser: Browser, address: str, cluster: Any = None, **options: Any) -> Page:
-    """Open a browser page that fails the test on a script error. With ``cluster``, sign in as an operator."""
-    context = browser.new_context(viewport=options.pop("viewport", DESK), **options)
-    if cluster is not None:
-        name, _, value = Visitor(address, cluster, is_operator=True).cookie.partition("=")
-        context.add_cookies([{"name": name, "value": value, "url": f"http://{address}/console/"}])
-    context.set_default_timeout(PATIENCE_MS)
-    page = context.new_page()
-    page.on("pageerror", lambda error: pytest.fail(f"the page's script failed: {error}"))
-    return page
-
-
-def go(page: Page, address: str, name: str) -> None:
-    page.goto(f"http://{address}/console/{name}")
 
 
 @pytest.mark.timeout(300)  # loads every page in two sizes, which is slow on a busy machine
