@@ -27,7 +27,7 @@ class KeepingTable(Table[K, V]):
 
     def __getitem__(self, key: K) -> V:
         self._check_key(key)
-        row: V = self._readable(self.rows[key])
+        row: V = self._readable(super().__getitem__(key))
         return row
 
     def __contains__(self, key: object) -> bool:

@@ -20,7 +20,7 @@ from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
 from tauraft.protocol.sql_values import from_wire
-from tauraft.protocol.system import KEPT_FOR_GOOD_S, EvictHistory, Resume, Retire, UseToken
+from tauraft.protocol.system import KEPT_FOR_GOOD_S, EvictHistory, Resume, Retire, RetryTimers, UseToken
 from tauraft.server.administration import quota, report, upgrades
 from tauraft.server.administration.backups import Backups
 from tauraft.server.administration.browsing import browse, described
@@ -38,7 +38,7 @@ from tauraft.server.administration.waiting import ask_while_leading, must_lead, 
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
 from tauraft.server.sql import timers
 from tauraft.server.sql.recorder import as_of_from_wire
-from tauraft.server.state_machine import levels
+from tauraft.server.state_machine import is_editable, levels
 from tauraft.util.addresses import meant_peer_id
 from tauraft.util.names import is_bundled
 
@@ -353,11 +353,15 @@ class Administration:
         if name not in system.manifest and name not in system.retired:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
         was = "retired" if name in system.retired else "suspended" if system.manifest[name].suspended else "running"
-        self._replica.propose_system(Resume(name))
+        retries_timers = was == "running" and is_editable(name, self._replica.machine.level)
+        revision = self._replica.machine.revision
+        self._replica.propose_system(RetryTimers(name) if retries_timers else Resume(name))
 
         def runs() -> bool:
             row = system.manifest.get(name)
-            return name not in system.retired if row is None else not row.suspended
+            if row is None:
+                return name not in system.retired
+            return row.resumed_at > revision if retries_timers else not row.suspended
 
         await wait_or_raise(
             self._replica,

@@ -10,6 +10,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Any, Final
 
 from tauraft.core import Member, Role
@@ -112,15 +113,24 @@ def may_edit_plugins(replica: Replica) -> bool:
 def _of_kept_timers(replica: Replica) -> list[str]:
     """Return a warning for each command whose timers wait for a deployment (SAFETY 118 and 125)."""
     kept = replica.machine.kept_timers
-    return [
+    unreadable = [
         f"the leader's release cannot read {command}, so {count:,} overdue timer(s) with that command are kept, such as "
         f"{key!r:.100}. They fire once a release that has the method and its parameters is deployed"
         for command, count, key in _by_command(kept.unreadable())
-    ] + [
-        f"the handler of {command} failed for {count:,} timer(s), such as {key!r:.100}; see the log of the member that "
-        "was leading. They are kept, and fire again after the next deployment"
-        for command, count, key in _by_command(kept.failed())
     ]
+    failed = [
+        f"the handler of {command} failed for {count:,} timer(s), such as {key!r:.100}; see the log of the member that "
+        "was leading. They are kept, and fire again when an edit of the plugin is deployed, or after "
+        f"`tauraft resume-plugin {command.partition('/')[0]}`"
+        for command, count, key in _by_command(filterfalse(kept.is_outdated, kept.failed()))
+    ]
+    outdated = [
+        f"the handler of {command} failed for {count:,} timer(s) on a missing row that was stored later, such as "
+        f"{key!r:.100}. No deployment fires them. Let the plugin cancel them, or, if they may act on those rows, run "
+        f"`tauraft resume-plugin {command.partition('/')[0]}`"
+        for command, count, key in _by_command(filter(kept.is_outdated, kept.failed()))
+    ]
+    return unreadable + failed + outdated
 
 
 def _by_command(timers: Iterable[TimerRow]) -> list[tuple[str, int, str]]:

@@ -1,32 +1,40 @@
 """Keeps a due timer that this release of its plugin cannot read (SAFETY 118), or whose handler has failed (SAFETY 125).
 
 A kept timer stays in the table of timers, so its plugin can still cancel or replace it. Its deadline is moved to a range
-just before the end of time. The command ``RetryTimers`` makes those due that the leader can read and has not tried. It
-also makes the ``@withdraws`` and ``@session_ended`` calls that were kept for the same reason (``notifications``).
+just before the end of time. The command ``RetryTimers`` makes those due that the leader can read, unless they have failed
+with the same code or are outdated. It also makes the ``@withdraws`` and ``@session_ended`` calls that were kept
+(``notifications``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
+from hashlib import blake2b
 from itertools import islice
 from typing import Final
 
 from tauraft import errors
 from tauraft.errors import CommandFailed, InvalidCommand, PluginSuspended
-from tauraft.fsm.codecs.codec import names_of
+from tauraft.fsm.codecs.codec import BAD_VALUE, names_of
+from tauraft.fsm.declarations.fingerprints import fingerprint_of
 from tauraft.fsm.tables.kept import needs_other_code
+from tauraft.limits import MAX_KEY_BYTES
 from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import Runner
-from tauraft.server.state_machine.tables import ActiveVersion, TimerRow
+from tauraft.server.state_machine.tables import MissingRow, TimerRow
 from tauraft.server.state_machine.timers import END
 from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
 from tauraft.util.logs import get_logger
+from tauraft.util.names import is_bundled
 
 KEPT_NS: Final = END - (1 << 32)  # This leaves space for ``Timers.schedule`` to spread equal deadlines.
 FAILED_NS: Final = END - (1 << 31)  # from here on, the timers were kept because their handlers failed
 MAX_RETRIED: Final = 5_000  # by one command
+MAX_MARKS: Final = 16  # in one timer's row
+_SUSPENDED: Final = b"suspended"  # the code mark of a plugin that cannot run
 _log: Final = get_logger("tauraft.plugins")
 
 
@@ -42,8 +50,6 @@ class KeptTimers:
 
     def __init__(self, runner: Runner, notifications: Notifications) -> None:
         self._runner, self._system, self._notifications = runner, runner.system, notifications
-        self._in_vain: set[tuple[str, str]] = set()  # see ``_tried``
-        self._versions: tuple[ActiveVersion, ...] = ()
         self._logged: set[tuple[str, str]] = set()  # the commands for which a kept timer has been logged
 
     def __iter__(self) -> Iterator[TimerRow]:
@@ -72,6 +78,24 @@ class KeptTimers:
                 )
         return True
 
+    def keep_if_outdated(self, timer: TimerRow) -> bool:
+        """Keep a failed timer that has become outdated since it was made due again, and return whether it has."""
+        if is_outdated := self.is_outdated(timer):
+            self._schedule(timer, FAILED_NS)
+        return is_outdated
+
+    def is_outdated(self, timer: TimerRow) -> bool:
+        """Return whether a timer failed on a missing row that exists now, and no operator has asked to fire it anyway."""
+        if (missed := timer.missed) is None or (table := self._runner.tables.find(missed.table)) is None:
+            return False
+        active = self._system.manifest.get(timer.fsm)
+        if active is not None and active.resumed_at > missed.revision:
+            return False
+        try:
+            return table.key_codec.decode(missed.key) in table.rows
+        except BAD_VALUE:
+            return False  # an upgrade has changed the type of the keys
+
     def keep_if_failed(self, timer: TimerRow, encoded_error: bytes) -> bool:
         """Keep a timer whose handler has raised, unless it has refused on purpose. Return whether it is kept."""
         if not is_editable(timer.fsm, self._runner.level):
@@ -80,32 +104,66 @@ class KeptTimers:
         is_unreadable = needs_other_code(error)  # SAFETY 115
         if not is_unreadable and not isinstance(error, (CommandFailed, PluginSuspended)):
             return False
-        self._tried().add((timer.fsm, timer.key))
-        self._schedule(timer, KEPT_NS if is_unreadable else FAILED_NS)
+        names = {*self._runner.trace.since_timer, *dict(timer.failed_with)}
+        if isinstance(error, PluginSuspended):
+            names.update(name for name in self._system.manifest if name == error.plugin)
+        marks = [(name, self._code_mark(name)) for name in sorted(names)]
+        # The earlier marks stay. Otherwise two releases that both fail would fire the timer at each change of leader.
+        failed_with = (*(one for one in timer.failed_with if one not in marks), *marks)[-MAX_MARKS:]
+        failed = replace(timer, failed_with=failed_with, missed=self._missing_row() or timer.missed)
+        self._schedule(failed, KEPT_NS if is_unreadable else FAILED_NS)
         return True
 
-    def readable(self) -> Iterator[TimerRow]:
-        tried = self._tried()
-        return (one for one in self if (one.fsm, one.key) not in tried and not self._needs_other_code(one.payload))
+    def _missing_row(self) -> MissingRow | None:
+        """Return the row on whose absence the last timer has failed, unless that timer had deleted the row itself."""
+        runner = self._runner
+        if runner.missed_key is None or (table := runner.tables.find(runner.missed_key[0])) is None:
+            return None
+        try:
+            (key,) = runner.missed_key[1]
+            encoded = table.key_codec.encode(key)
+        except BAD_VALUE:
+            return None  # no row can have this key
+        if key in table.rows or len(encoded) > MAX_KEY_BYTES:
+            return None
+        return MissingRow(table.name, encoded, runner.revision)
 
-    def _tried(self) -> set[tuple[str, str]]:
-        """Return the timers that have failed in this process since a plugin was last upgraded, suspended or resumed."""
-        if (versions := tuple(self._system.manifest.values())) != self._versions:
-            self._versions, self._in_vain = versions, set()
-        return self._in_vain
+    def _retriable(self) -> Iterator[TimerRow]:
+        may_succeed = cache(self._may_succeed)
+        return (
+            one
+            for one in self
+            if may_succeed(one.failed_with) and not self.is_outdated(one) and not self._needs_other_code(one.payload)
+        )
+
+    def _may_succeed(self, failed_with: tuple[tuple[str, bytes], ...]) -> bool:
+        """Return whether a plugin that took part in a timer's failures has been edited or resumed, and all can run."""
+        marks = {name: self._code_mark(name) for name, _ in failed_with}
+        return not marks or (_SUSPENDED not in marks.values() and not marks.items() <= set(failed_with))
+
+    def _code_mark(self, name: str) -> bytes:
+        """Return a value that changes when a plugin is edited, upgraded or resumed."""
+        registry, active = self._runner.registry, self._system.manifest.get(name)
+        if active is not None and active.suspended:
+            return _SUSPENDED
+        if active is None or is_bundled(name) or not registry.has(name, active.version):
+            return b""
+        fingerprint = fingerprint_of(registry.class_of(name, active.version))
+        parts = active.version, active.resumed_at, fingerprint, registry.release_schema(name, active.version)
+        return blake2b(repr(parts).encode(), digest_size=8).digest()
 
     def has_any_to_retry(self) -> bool:
-        return any(self.readable()) or bool(self._notifications.retriable())
+        return any(self._retriable()) or bool(self._notifications.retriable())
 
     def retry(self) -> None:
-        """Make the kept calls, and make the kept timers due that this process can read, in their original order."""
+        """Make the kept calls, and make the kept timers due that may succeed now, in their original order."""
         self._notifications.retry_missed()
-        for timer in list(islice(self.readable(), MAX_RETRIED)):
+        for timer in list(islice(self._retriable(), MAX_RETRIED)):
             self._schedule(timer, self._runner.now_ns)
 
     def _schedule(self, timer: TimerRow, at_ns: int) -> None:
         runner = self._runner
-        runner.in_own_scope(partial(runner.timers.schedule, timer.fsm, timer.key, at_ns, timer.payload))
+        runner.in_own_scope(partial(runner.timers.add, replace(timer, cluster_ns=0), at_ns))
 
     def _needs_other_code(self, payload: bytes) -> bool:
         runner = self._runner

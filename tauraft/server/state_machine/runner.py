@@ -30,7 +30,7 @@ from tauraft.fsm.declarations.collisions import is_handler
 from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.fsm.tables import TableSet
+from tauraft.fsm.tables import TableSet, table_of
 from tauraft.fsm.tables.kept import unreadable
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
@@ -130,6 +130,8 @@ class Runner:
         self._has_caller = False  # whether a command is running that can wait for a lane, unlike that of a timer
         self.awaited_lane = ""  # the plugin for whose overdue timers the last command must wait
         self.awaits_cluster_clock = False  # whether the last command's timer must wait for its deadline on that clock
+        # The table and the arguments of the ``KeyError`` with which the last failed timer ended, if a table raised it.
+        self.missed_key: tuple[str, tuple[Any, ...]] | None = None
         self._query_waits = False  # whether a query is running that can wait for overdue timers
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
@@ -565,6 +567,9 @@ class Runner:
             answer = _failure(message, result.error, self.level)
             if session_id is not None and not issubclass(type(result.error), (Refused, TooLarge, PluginSuspended)):
                 self.explanations.note(session_id, sequence, answer, result.error)
+            if session_id is None:
+                table = table_of(result.error)
+                self.missed_key = (table, result.error.args) if table else None
             result.release()
             return AnswerKind.ERROR, answer, False
         self.finish_scope(first, session_id, message)

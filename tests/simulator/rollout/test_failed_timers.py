@@ -57,3 +57,179 @@ def test_a_timer_whose_handler_fails_is_reported_and_fires_after_a_deployment():
         simulated.advance(10)
         assert client.query(faulty.waves()) == list(range(COUNT))
         assert not [text for text in client.status().warnings if "end_soak" in text]
+
+
+def store(edit=0, lookup="del"):
+    """Return a release whose expiry fails on a missing row. With ``lookup="get"``, no table raises the error."""
+
+    class Store(FSM, name="acme.store"):
+        rows: Table[str, int]
+
+        @applies
+        def put(self, context: Context, key: str, expires: bool) -> None:
+            self.rows[key] = edit
+            if expires:
+                context.schedule(key, timedelta(seconds=100), Store.expire(key))
+
+        @applies
+        def expire(self, context: Context, key: str) -> None:
+            if lookup == "get":
+                self.rows.get(key).bit_length()
+            elif lookup == "index":
+                self.rows[key].bit_length()
+            elif lookup == "pop":
+                self.rows.pop(key)
+                return
+            del self.rows[key]
+            if lookup == "twice":
+                del self.rows[key]
+
+        @answers
+        def keys(self) -> list[str]:
+            return list(self.rows)
+
+    return Store
+
+
+def relay(target):
+    class Relay(FSM, name="acme.relay"):
+        @applies
+        def expire_later(self, context: Context, key: str) -> None:
+            context.schedule(key, timedelta(seconds=1), Relay.forward(key))
+
+        @applies
+        def forward(self, context: Context, key: str) -> None:
+            context.run(target.expire(key))
+
+    return Relay
+
+
+def fail_expiry(simulated, client, plugin):
+    """Let the timer of the row "k" fail, because the row was deleted before."""
+    client.submit(plugin.put("k", True))
+    client.submit(plugin.expire("k"))
+    simulated.advance(101)
+    assert failed_timers(client)
+
+
+def failed_timers(client):
+    return [text for text in client.status().warnings if "failed for" in text]
+
+
+def replace_each_leader(simulated):
+    for _ in range(3):
+        simulated.kill(leader := simulated.leader)
+        simulated.advance(5)
+        simulated.restart(leader)
+        simulated.advance(5)
+
+
+def test_a_failed_expiry_spares_a_later_row_through_failovers_and_restarts():
+    plugin = store(lookup="get")
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        fail_expiry(simulated, client := simulated.client(), plugin)
+        client.submit(plugin.put("k", False))
+        replace_each_leader(simulated)
+        simulated.upgrade(
+            [store(lookup="get"), release(True, [])]
+        )  # the same code is loaded again, beside another plugin
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == ["k"] and failed_timers(client)
+
+
+def test_a_new_timer_replaces_a_failed_one():
+    plugin = store(lookup="get")
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        fail_expiry(simulated, client := simulated.client(), plugin)
+        client.submit(plugin.put("k", True))
+        simulated.upgrade([store(edit=1, lookup="get")])
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == ["k"] and not failed_timers(client)
+
+
+def test_resuming_a_plugin_fires_its_failed_timers_once():
+    plugin = store()
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        fail_expiry(simulated, client := simulated.client(), plugin)
+        assert "`tauraft resume-plugin acme.store`" in failed_timers(client)[0]
+        client.resume_plugin("acme.store")
+        simulated.advance(5)  # the timer fails again
+        client.submit(plugin.put("k", False))
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == ["k"]
+        client.resume_plugin("acme.store")
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == [] and not failed_timers(client)
+
+
+def test_a_timer_that_failed_in_another_plugin_fires_when_that_one_is_edited():
+    plugin = store(lookup="get")
+    caller = relay(plugin)
+    with SimulatedCluster(plugins=[plugin, caller]) as simulated:
+        client = simulated.client()
+        client.submit(caller.expire_later("k"))
+        simulated.advance(5)
+        client.submit(plugin.put("k", False))
+        assert failed_timers(client)
+        simulated.upgrade([store(edit=1, lookup="get"), caller])
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == [] and not failed_timers(client)
+
+
+def test_a_rollback_to_code_that_has_failed_does_not_fire_the_timer():
+    plugin = store(lookup="get")
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        fail_expiry(simulated, client := simulated.client(), plugin)
+        simulated.upgrade([store(edit=1, lookup="get")])
+        simulated.advance(5)  # the timer fails again
+        client.submit(plugin.put("k", False))
+        simulated.upgrade([plugin])
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == ["k"]
+
+
+@pytest.mark.parametrize("lookup", ["del", "index", "pop"])
+def test_a_failed_expiry_spares_a_later_row_through_a_deployment(lookup):
+    plugin = store(lookup=lookup)
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        fail_expiry(simulated, client := simulated.client(), plugin)
+        client.submit(plugin.put("k", False))
+        simulated.upgrade([store(edit=1)])
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == ["k"]
+        assert "a missing row that was stored later" in failed_timers(client)[0]
+
+
+def test_a_failed_expiry_spares_a_row_that_is_stored_just_before_it_fires_again():
+    def release_with(edit):
+        class Store(store(edit), name="acme.store"):
+            @applies
+            def put_later(self, context: Context) -> None:
+                context.schedule("first", timedelta(seconds=1), Store.put_if_edited())
+
+            @applies
+            def put_if_edited(self, context: Context) -> None:
+                self.rows["k"] = 1 // edit
+
+        return Store
+
+    plugin = release_with(0)
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        client = simulated.client()
+        client.submit(plugin.put_later())
+        fail_expiry(simulated, client, plugin)
+        simulated.upgrade([release_with(1)])  # both timers become due together, and the first stores the row
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == ["k"]
+
+
+def test_a_timer_that_missed_a_row_which_it_had_deleted_fires_after_a_deployment():
+    plugin = store(lookup="twice")
+    with SimulatedCluster(plugins=[plugin]) as simulated:
+        client = simulated.client()
+        client.submit(plugin.put("k", True))
+        simulated.advance(101)
+        assert failed_timers(client)
+        simulated.upgrade([store()])
+        simulated.advance(5)
+        assert client.query(plugin.keys()) == [] and not failed_timers(client)

@@ -18,19 +18,23 @@ class PluginTrace:
         self.ran: set[str] = set()
         self.reached: set[str] = set()
         self.called: list[str] = []  # by the current command, in order
+        self.since_timer: set[str] = set()  # those that have run since the last timer of one of them began
 
     def note_run(self, name: str) -> None:
         """Record that code of the plugin ``name`` has taken part in this step."""
         if not is_bundled(name):
             self.ran.add(name)
+            self.since_timer.add(name)
 
     def note_timer(self, name: str) -> None:
         """Record that the next command belongs to a timer of the plugin ``name``."""
         if not is_bundled(name):
             self.called.append(name)
+            self.since_timer.clear()
 
     def end_command(self, has_succeeded: bool) -> None:
         self.ran.update(self.called)
+        self.since_timer.update(self.called)
         if has_succeeded and len(self.called) > 1:
             self.reached.update(dropwhile(self.called[0].__eq__, self.called))
         self.called.clear()
