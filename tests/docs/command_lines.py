@@ -19,7 +19,7 @@ def why_wrong(line: str) -> str | None:
     for word in line.split():
         if word == "--":
             break
-        if word.startswith("-"):
+        if word.startswith("-") and word != "-":  # a lone dash is an argument, and means standard input
             if word.strip("[]") not in known:
                 return word
         elif isinstance(commands[0], click.Group) and re.fullmatch(r"[a-z][a-z|-]*", word):

@@ -103,6 +103,7 @@ def test_the_documented_size_of_the_change_log_matches_the_code() -> None:
 
 def test_the_checker_detects_unknown_commands_and_options() -> None:
     assert why_wrong("kv put K V --ttl 5") is None
+    assert why_wrong("kv put K -") is None
     assert why_wrong("-n /raft/app --json lock info|list") is None
     assert why_wrong("mend") == "mend"
     assert why_wrong("kv get|set K") == "get|set"
