@@ -11,7 +11,14 @@ from typing import Any
 
 import pytest
 from hypothesis import settings, strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from tauraft import errors
 from tauraft.protocol.system import Tick
@@ -19,6 +26,7 @@ from tauraft.server.state_machine import levels
 from tauraft.testing import check_fsm
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine.calendar import moment
+from tauraft_plugins.cron.machine.tables import MAX_LOSSES
 from tauraft_primitives.cron.messages import (
     Assigned,
     Declare,
@@ -38,6 +46,14 @@ from tests.primitives.harness import Harness, Reply, SessionOf
 pytestmark = pytest.mark.untimed
 
 EVERY_US = {"a": 10_000_000, "b": 7_300_000}
+DECLARATIONS: dict[str, Any] = {
+    "job": st.sampled_from("ab"),
+    "overlap": st.sampled_from(["forbid", "allow", "queue_one", "replace"]),
+    "misfire": st.sampled_from(["latest", "all", "earliest"]),
+    "delivery": st.sampled_from(["at_least_once", "at_least_once", "at_most_once"]),
+    "retries": st.integers(0, 2),
+    "with_timeout": st.booleans(),
+}
 
 
 @dataclass(eq=False)
@@ -57,6 +73,7 @@ class ModelTick:
     reason: str | None = None
     is_cut_off: bool = False  # whether it awaits the repeat of an attempt whose session was lost
     is_orphan: bool = False  # whether its job was deleted, even if another job has taken the name; from level 4 on
+    may_be_stopped: bool = False  # whether its job had overlap="replace" when its runner got it
     doubts: list[ModelTick] = field(default_factory=list)  # the ticks that wait for a sign of life from its run
 
     @property
@@ -181,7 +198,10 @@ class CronAgainstModel(RuleBasedStateMachine):
                 for tick in self.of(job, "pending"):
                     self.end(tick, "LOST" if tick.began else "SKIPPED", "overlap")
                 for tick in self.of(job, "held", "resting"):
-                    self.end(tick, "LOST", "replaced")
+                    if self.level >= 4 and tick.state == "RUNNING" and not tick.may_be_stopped:
+                        tick.reason = "cancelled"  # it keeps its place until its runner has been told
+                    else:
+                        self.end(tick, "LOST", "replaced")
             elif policy.overlap == "forbid" or pending:
                 return self.write(job, at, "SKIPPED", "overlap")
         elif pending and not makes_up and policy.misfire != "all":
@@ -223,6 +243,7 @@ class CronAgainstModel(RuleBasedStateMachine):
                 tick.where, tick.attempts, tick.session, tick.given_by = (
                     "held", tick.attempts + 1, runner.session, runner.served,
                 )  # fmt: skip
+                tick.may_be_stopped = self.jobs[job].policy.overlap == "replace"
                 runner.waits = False
                 runner.given.append(tick)
         for runner in self.runners:
@@ -237,10 +258,21 @@ class CronAgainstModel(RuleBasedStateMachine):
                 tick.token = given.token
                 self.tokens.append((given.token, runner))
 
+    def why_stopped(self, tick: ModelTick) -> str | None:
+        """Return why a tick of an existing job gets no further attempt (SAFETY 59). A trigger earns one attempt."""
+        if self.level < 4:
+            return None
+        if tick.reason == "cancelled":
+            return "cancelled"
+        if tick.is_orphan:
+            return "deleted"
+        is_wanted = tick.reason == "triggered" and not tick.attempts
+        return "paused" if self.jobs[tick.job].is_paused and not is_wanted else None
+
     def back(self, tick: ModelTick) -> None:
         tick.state, tick.where, tick.session, tick.token, tick.due = "FIRED", "pending", None, 0, None
-        if tick.job not in self.jobs or tick.is_orphan:
-            self.end(tick, "LOST" if tick.began else "SKIPPED", "deleted")
+        if reason := "deleted" if tick.job not in self.jobs else self.why_stopped(tick):
+            self.end(tick, "LOST" if tick.began else "SKIPPED", reason)
 
     def not_begun(self, tick: ModelTick) -> None:
         self.run_ends(tick)
@@ -248,13 +280,16 @@ class CronAgainstModel(RuleBasedStateMachine):
         self.back(tick)
 
     def failed(self, tick: ModelTick) -> None:
+        if tick.reason == "cancelled":
+            self.lost(tick)
+            return
         job = self.jobs.get(tick.job)
         self.run_ends(tick)
         tick.failures += 1
         tick.token = 0
         has_retries = job is not None and tick.failures <= job.policy.retries
-        if has_retries and tick.is_orphan:
-            self.end(tick, "FAILED", "deleted")
+        if has_retries and (reason := self.why_stopped(tick)):
+            self.end(tick, "FAILED", reason)
         elif job is not None and has_retries:
             delay = job.policy.backoff * 2 ** (tick.failures - 1)
             tick.state, tick.where, tick.session = "FIRED", "resting", None
@@ -267,10 +302,15 @@ class CronAgainstModel(RuleBasedStateMachine):
         self.run_ends(tick)
         tick.losses += 1
         tick.is_cut_off = True
-        if job is None or job.policy.delivery == "at_most_once":
+        is_last = job is None or job.policy.delivery == "at_most_once" or tick.losses == MAX_LOSSES
+        if is_last and tick.reason != "cancelled":
             self.end(tick, "LOST", "the runner was lost")
         else:
             self.back(tick)
+
+    def stop_retries(self, job: str, reason: str) -> None:
+        for tick in self.of(job, "resting"):
+            self.end(tick, "LOST" if tick.is_cut_off and self.level >= 5 else "FAILED", reason)
 
     def held_by(self, token: int, runner: ModelRunner) -> ModelTick | None:
         return next(
@@ -279,14 +319,14 @@ class CronAgainstModel(RuleBasedStateMachine):
 
     # ---- rules ----
 
-    @rule(
-        job=st.sampled_from("ab"),
-        overlap=st.sampled_from(["forbid", "allow", "queue_one", "replace"]),
-        misfire=st.sampled_from(["latest", "all", "earliest"]),
-        delivery=st.sampled_from(["at_least_once", "at_least_once", "at_most_once"]),
-        retries=st.integers(0, 2),
-        with_timeout=st.booleans(),
-    )
+    @initialize(**DECLARATIONS)
+    def begin_with_an_assigned_tick(self, **declaration: Any) -> None:
+        """Without this, most examples would end before any runner gets a tick."""
+        self.declare(**declaration)
+        self.serve(0)
+        self.time_passes(10)
+
+    @rule(**DECLARATIONS)
     def declare(self, job: str, overlap: Any, misfire: Any, delivery: Any, retries: int, with_timeout: bool) -> None:
         policy = Policy(
             "any",
@@ -352,7 +392,7 @@ class CronAgainstModel(RuleBasedStateMachine):
                 tick.due = self.replica.now_ns // 1_000 + int(timeout * 1_000_000)
             tick.state, tick.is_cut_off = "RUNNING", False
         elif how == "ok":
-            self.end(tick, "OK", tick.reason)
+            self.end(tick, "OK", None if tick.reason == "cancelled" else tick.reason)
         elif how == "error":
             self.failed(tick)
         else:
@@ -430,20 +470,34 @@ class CronAgainstModel(RuleBasedStateMachine):
         return sorted(zip(times, names, strict=True))
 
     def catch_up(self) -> None:
-        """Handle all due events: first those of the cluster clock, then those of the wall clock, each in time order."""
-        while (first := next(iter(self.deadlines()), None)) is not None and first[0] <= self.cluster_now:
-            tick = first[1]
-            tick.due = None
-            if tick.where == "resting":
-                self.back(tick)
-            elif self.level > 1 or (tick.job in self.jobs and self.jobs[tick.job].policy.timeout is not None):
-                if self.level >= 8 and self.is_exclusive(tick.job):
-                    self.left_over[tick.token] = tick.job, tick.session
-                self.failed(tick)
+        """Handle all due events: first those of the cluster clock, then the others, each in time order.
+
+        From level 8 on, a backoff follows the data clock, whose timers share a queue with the wall clock's (SAFETY 124).
+        """
+        while True:
+            events: list[tuple[bool, int, ModelTick | str]] = [
+                (self.level >= 8 and tick.where == "resting", due - self.cluster_now, tick)
+                for due, tick in self.deadlines()
+            ]
+            events += [(True, due - self.now, job) for due, job in self.comings()]
+            overdue = [event for event in events if event[1] <= 0]
+            if not overdue:
+                return
+            *_, subject = min(overdue, key=lambda event: event[:2])
+            if isinstance(subject, str):
+                self.come_due(subject)
+            else:
+                self.deadline_passes(subject)
             self.settle()
-        while (coming := next(iter(self.comings()), None)) is not None and coming[0] <= self.now:
-            self.come_due(coming[1])
-            self.settle()
+
+    def deadline_passes(self, tick: ModelTick) -> None:
+        tick.due = None
+        if tick.where == "resting":
+            self.back(tick)
+        elif self.level > 1 or (tick.job in self.jobs and self.jobs[tick.job].policy.timeout is not None):
+            if self.level >= 8 and self.is_exclusive(tick.job):
+                self.left_over[tick.token] = tick.job, tick.session
+            self.failed(tick)
 
     @precondition(lambda self: self.jobs)
     @rule(data=st.data())
@@ -467,6 +521,8 @@ class CronAgainstModel(RuleBasedStateMachine):
         if job.is_paused:
             for tick in self.of(name, "pending"):
                 self.end(tick, "LOST" if tick.began else "SKIPPED", "paused")
+            if self.level >= 4:
+                self.stop_retries(name, "paused")
         else:
             job.mark = max(job.mark, self.now)
         self.settle()
@@ -479,8 +535,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         assert self.operator.run(Delete(name)).value is True
         for tick in self.of(name, "pending"):
             self.end(tick, "LOST" if tick.began else "SKIPPED", "deleted")
-        for tick in self.of(name, "resting"):
-            self.end(tick, "FAILED", "deleted")
+        self.stop_retries(name, "deleted")
         for tick in self.of(name, "held"):
             tick.is_orphan = self.level >= 4
 
@@ -509,9 +564,10 @@ class CronAgainstModel(RuleBasedStateMachine):
         assert len(fsm.idle) == len(self.line)
         assert not fsm.owed and not fsm.stops
         timers = len([t for t in self.ticks if t.due is not None])
-        assert len(self.replica.machine.system.timers) == timers + 4, "one a session besides"
+        system = self.replica.machine.system
+        assert len(system.timers) + len(system.data_timers) == timers + 4, "each of the four sessions has a timer too"
         coming = [job for job in self.jobs.values() if not job.is_paused]
-        assert len(self.replica.machine.system.wall_timers) == len(coming)
+        assert len(system.wall_timers) == len(coming)
 
     def order(self, tick: ModelTick) -> int:
         order: int = self.fsm.ticks[tick.job, moment(tick.at)].order
