@@ -8,23 +8,22 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
-import anyio
 from markupsafe import Markup
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from tauraft.console.blocks import Block, Cell, Facts, Link, Note
 from tauraft.console.contributions import pages_of, plotted_metrics_of
-from tauraft.console.frame import FILES, contents, door, framed, moment_of, notice
+from tauraft.console.frame import FILES, contents, door, framed, moment_of, notice, pulse
 from tauraft.console.html import ROOT, Location, Writer
 from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
@@ -36,9 +35,8 @@ from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visito
 
 _log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the engine's thread
 VISIT_S: Final = 12 * 3_600
-LOOK_EVERY_S: Final = 1.0  # how often to poll for changes while a page is open
-SILENCE_S: Final = 15.0
-MOST_READERS: Final = 64
+# An open page is fetched again this often even if the cluster is idle, because plots and overdue jobs depend on time.
+REFRESH_EVERY_S: Final = 10
 # How many threads handle signing in and out. These calls may wait for a leader, and must not block other requests.
 MOST_AT_THE_DOOR: Final = 4
 MOST_FORM_BYTES: Final = 1 << 20
@@ -75,8 +73,6 @@ class Console:
         plugins = getattr(getattr(cluster, "options", None), "plugins", ())
         self._pages = pages_of(plugins, self._log_plugin_error)
         numbers.keep(plotted_metrics_of(plugins, self._log_plugin_error))
-        self._readers = 0  # the number of open event streams
-        self.has_ended = False  # set at shutdown to end the event streams
         self.application = Starlette(
             routes=[
                 Route("/", self._page),
@@ -272,36 +268,12 @@ class Console:
     # ---- live updates ----
 
     async def _live(self, request: Request) -> Response:
-        """Stream a server-sent event to the browser whenever the page may have changed."""
-        await self._visitor(request)
-        if self._readers >= MOST_READERS:
-            raise HTTPException(503, "Too many console pages are open on this node. Close some, and reload this page.")
-        return StreamingResponse(self._news(), 200, HEADERS, "text/event-stream")
-
-    async def _news(self) -> AsyncIterator[str]:
-        self._readers += 1
-        try:
-            known, silent_s = "", 0.0
-            yield "retry: 1000\n\n"
-            while True:
-                try:
-                    status: Status = await self._reach("status")
-                    news = f"{status.revision} {status.state} {status.members} {status.warnings}"
-                except TauraftError:
-                    news = "no status"
-                if news != known:
-                    known, silent_s = news, 0.0
-                    yield f"data: {sha256(news.encode()).hexdigest()[:16]}\n\n"
-                elif silent_s >= SILENCE_S:
-                    silent_s = 0.0
-                    yield ":\n\n"  # a keepalive, which detects a closed connection
-                for _ in range(4):  # sleep in short steps to notice a shutdown quickly
-                    if self.has_ended:
-                        return
-                    await anyio.sleep(LOOK_EVERY_S / 4)
-                silent_s += LOOK_EVERY_S
-        finally:
-            self._readers -= 1
+        """Answer the poll of an open page, with a version that changes whenever the page may have changed."""
+        visitor = await self._visitor(request)
+        status = await self._status()
+        state = status and (status.revision, status.state, status.members, status.warnings)
+        version = sha256(repr((state, visitor, self._clock() // REFRESH_EVERY_S)).encode()).hexdigest()[:16]
+        return HTMLResponse(pulse(version, visitor, status).encode(errors="replace"), 200, HEADERS)
 
 
 def _how_to_sign_in(namespace: str, status: Status | None) -> str:

@@ -23,6 +23,7 @@ FILES: Final = {
     "console.js": "text/javascript",
     "enter.js": "text/javascript",
     "icon.svg": "image/svg+xml",
+    "morph.js": "text/javascript",
 }
 _FRAME: Final = Markup("""<!doctype html>
 <html lang="en">
@@ -32,14 +33,16 @@ _FRAME: Final = Markup("""<!doctype html>
 <title>{title}</title>
 <link rel="icon" href="{root}files/icon.svg?{files}">
 <link rel="stylesheet" href="{root}files/console.css?{files}">
+<script src="{root}files/morph.js?{files}" defer></script>
 <script src="{root}files/console.js?{files}" defer></script>
 </head>
-<body data-now="{now}" data-live="{live}" data-here="{here}">
+<body data-now="{now}" data-live="{root}live" data-here="{here}"{follows}>
 <a class="skip" href="#main">Skip to content</a>
-<header><a class="brand" href="{root}">{namespace}</a> <span id="stand">{stand}</span> <span id="unavailable" role="status"></span>
+<header><a class="brand" href="{root}">{namespace}</a> {stand}
 <span class="right">{moment}{who}</span></header>
 <nav aria-label="Pages">{links}</nav>
 <main id="main" tabindex="-1"><h1>{heading}</h1>{told}<div id="page">{body}</div></main>
+<p id="stale" role="status"></p>
 </body>
 </html>
 """)
@@ -117,16 +120,17 @@ def framed(
         for fsm in _without_page(status, pages)
     ]
     name = location.parameters.get("name", "")
+    is_present = not location.parameters.get("at")
     return _FRAME.format(
         title=f"{name or page.title} - {namespace}",
         root=ROOT,
         files=_version(),
-        live=f"{ROOT}live" if page.follows and not location.parameters.get("at") else "",
+        follows=" data-follows" if page.follows and is_present else "",
         here=location.address(parameters=location.parameters) if told else "",
         told=told,
         now=location.now.isoformat(),
         namespace=namespace,
-        stand=_leader(status),
+        stand=_leader(status) if is_present else "",
         moment=_moment_form(location, oldest),
         who=_who(visitor),
         links=joined(links),
@@ -135,10 +139,18 @@ def framed(
     )
 
 
+def pulse(version: str, visitor: Visitor, status: Status | None) -> Markup:
+    """Render the answer to an open page's poll: the parts of the header that change, and why the node may be behind."""
+    trouble = "This node knows of no leader." if status is None or status.leader is None else ""
+    return Markup('<body data-version="{}" data-trouble="{}">{}{}</body>').format(
+        version, trouble, _leader(status), _who(visitor)
+    )
+
+
 def _leader(status: Status | None) -> Markup:
     if status is None or status.leader is None:
-        return Markup('<span class="badge bad">no leader</span>')
-    return Markup('<span class="badge good">{} leads</span>').format(name_of(status.leader))
+        return Markup('<span id="stand"><span class="badge bad">no leader</span></span>')
+    return Markup('<span id="stand"><span class="badge good">{} leads</span></span>').format(name_of(status.leader))
 
 
 def _without_page(status: Status | None, pages: Sequence[ConsolePage]) -> list[str]:
@@ -190,5 +202,6 @@ def _moment_form(location: Location, oldest: datetime) -> Markup:
 def _who(visitor: Visitor) -> Markup:
     rank = "operator" if visitor.is_operator else "reader"
     return Markup(
-        '<form class="who" method="post" action="{}leave"><span title="{}">{}, {}</span><button>Sign out</button></form>'
+        '<form id="who" class="who" method="post" action="{}leave"><span title="{}">{}, {}</span>'
+        "<button>Sign out</button></form>"
     ).format(ROOT, str(visitor.who), visitor.who.label or visitor.who.host or "somebody", rank)

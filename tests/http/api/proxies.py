@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.docs.pages import DOCS, snippets
+from tests.http.certificates import certificate_with_key
 from tests.http.nodes import free_address, get
 from tests.polling import wait_until
 
@@ -36,6 +37,19 @@ def running_proxies(
         yield addresses
 
 
+@contextmanager
+def running_tls_proxy(directory: Path, members: Iterable[str]) -> Iterator[str]:
+    """Start nginx with a self-signed certificate in front of three HTTP addresses, and yield its HTTPS address."""
+    plain, secure, pem = free_address(), free_address(), certificate_with_key(directory / "proxy.pem")
+    tls = f"listen {secure} ssl; ssl_certificate {pem}; ssl_certificate_key {pem};"
+    with subprocess.Popen(_configure("nginx", directory / "nginx", plain, list(members), tls)) as process:
+        try:
+            wait_until(lambda: _is_forwarding(process, plain), "nginx forwards requests", timeout_s=60)
+            yield secure
+        finally:
+            process.kill()
+
+
 def traefik_entry_points(address: str) -> str:
     """Return the page's static configuration of Traefik, listening at ``address``."""
     static, _ = snippets(PAGE, "yaml")
@@ -43,12 +57,12 @@ def traefik_entry_points(address: str) -> str:
     return static.text.replace('":8000"', f'"{address}"')
 
 
-def _configure(name: str, directory: Path, address: str, members: list[str]) -> list[str]:
+def _configure(name: str, directory: Path, address: str, members: list[str], tls: str = "") -> list[str]:
     """Write the page's configuration with other addresses, and return the command that runs the proxy in one process."""
     program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
     assert program is not None, f"{name} is not installed; .ci/counterparts shows how to install it"
     *_, snippet = snippets(PAGE, LANGUAGES[name])
-    text = snippet.text.replace("listen 8000", f"listen {address}").replace("bind :8000", f"bind {address}")
+    text = snippet.text.replace("listen 8000", f"{tls} listen {address}").replace("bind :8000", f"bind {address}")
     for number, member in enumerate(members, 1):
         text = text.replace(f"10.0.0.{number}:8080", member)
     assert "10.0.0." not in text, "the proxy must only connect to loopback"

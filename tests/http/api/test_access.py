@@ -9,15 +9,11 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
 import tauraft
 import tauraft.http
@@ -29,6 +25,7 @@ from tauraft.keys import Invitation, Key, Rank, parse_keys
 from tauraft_plugins.console.cli import addresses_from
 from tauraft_primitives.console.messages import AdmitOperator, WhereServed, hash_of
 from tests.http.api.served import CLIENT, KEY, OPERATOR, Served, finish, new_cluster, serving
+from tests.http.certificates import certificate_with_key
 from tests.http.nodes import PATIENCE_S, get
 from tests.polling import wait_until
 
@@ -238,16 +235,6 @@ class TestBeyondLoopback:
 def test_an_option_that_cannot_be_used_is_refused(api: Served, options: dict[str, Any]) -> None:
     with pytest.raises(tauraft.InvalidOption):
         tauraft.http.serve(api.cluster, "127.0.0.1:0", **options)
-
-
-def certificate_with_key(path: Path) -> Path:
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now - timedelta(1), now + timedelta(1))
-    pem = serialization.Encoding.PEM
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(pem) + private)
-    return path
 
 
 def put_over_tls(address: str, certificate: Path) -> http.client.HTTPSConnection:

@@ -64,12 +64,17 @@ def opened(browser: Browser, address: str, cluster: Any = None, **options: Any) 
     context = browser.new_context(viewport=options.pop("viewport", DESK), **options)
     if cluster is not None:
         name, _, value = Visitor(address, cluster, is_operator=True).cookie.partition("=")
-        context.add_cookies([{"name": name, "value": value, "url": f"http://{address}/console/"}])
+        context.add_cookies([{"name": name, "value": value, "domain": address.partition(":")[0], "path": "/console/"}])
     context.set_default_timeout(PATIENCE_MS)
-    page = context.new_page()
-    page.on("pageerror", lambda error: pytest.fail(f"the page's script failed: {error}"))
-    return page
+    context.on("weberror", lambda failure: pytest.fail(f"the page's script failed: {failure.error}"))
+    return context.new_page()
 
 
 def go(page: Page, address: str, name: str) -> None:
     page.goto(f"http://{address}/console/{name}")
+
+
+def wait_for_updates(page: Page) -> None:
+    """Wait until the page has fetched itself twice. By then it has applied or postponed a copy newer than this call."""
+    for _ in range(2):
+        page.wait_for_event("request", lambda request: request.url == page.url)

@@ -19,7 +19,7 @@ import tauraft
 import tauraft.http
 from tauraft.types import Owner
 from tauraft_primitives.console.messages import AdmitOperator, WhereServed, hash_of
-from tests.http.console.browsers import DESK, IN_CHROMIUM, PHONE, go, opened
+from tests.http.console.browsers import DESK, IN_CHROMIUM, PHONE, go, opened, wait_for_updates
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import NAMESPACE, Nodes, get
 from tests.polling import wait_until
@@ -184,23 +184,6 @@ def test_a_page_keeps_updating_after_an_action_and_a_reload_does_not_repeat_it(
     page.context.close()
 
 
-def test_a_page_updates_live_without_disturbing_a_focused_input(
-    browser: Browser, address: str, cluster: tauraft.Cluster
-) -> None:
-    page = opened(browser, address, cluster)
-    go(page, address, "locks?search=new")
-    page.get_by_text("No lock is held").wait_for()
-    hold = cluster.lock("new-one").acquire()
-    page.get_by_role("link", name="new-one").wait_for()
-    page.get_by_label("Name begins with").fill("half a na")
-    hold.release()
-    page.wait_for_timeout(2_500)
-    assert page.get_by_label("Name begins with").input_value() == "half a na"
-    page.get_by_label("Name begins with").blur()
-    page.get_by_text("No lock is held").wait_for()
-    page.context.close()
-
-
 def test_the_home_page_leads_to_a_traceback_with_line_breaks(
     browser: Browser, address: str, cluster: tauraft.Cluster
 ) -> None:
@@ -240,9 +223,8 @@ def test_an_unfolded_table_stays_open_when_the_home_page_updates(
     bundled = page.locator("details").last.get_by_text("tauraft.latches")
     assert not bundled.is_visible()
     page.locator("summary").last.click()
-    page.evaluate("window.before = document.activeElement")
     cluster.kv.put("update", b"")
-    page.wait_for_function("() => !window.before.isConnected")
+    wait_for_updates(page)
     assert bundled.is_visible()
     assert page.evaluate("document.activeElement.textContent").startswith("Bundled state machines")
     page.context.close()

@@ -6,7 +6,6 @@ import asyncio
 import re
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from importlib import metadata
 
@@ -17,7 +16,6 @@ import tauraft
 import tauraft.http
 from tauraft import hookimpl
 from tauraft.console import Block, Change, ConsolePage, Form, Grid, Note, View
-from tauraft.console.application import MOST_READERS
 from tauraft.console.contributions import pages_of
 from tauraft.facade.delegate import Delegate
 from tauraft.fsm import FSM, Command, Context, Table, applies
@@ -354,41 +352,6 @@ def test_a_guessed_sign_in_code_is_refused_and_signing_out_ends_access(address: 
     visitor.see("kv")
     assert visitor.ask("POST", "/console/leave")[0] == 303
     assert visitor.ask("GET", "/console/kv")[0] == 401
-
-
-def test_the_live_stream_sends_an_event_after_a_write(address: str, reader: Visitor, cluster: tauraft.Cluster) -> None:
-    import http.client
-
-    connection = http.client.HTTPConnection(address, timeout=PATIENCE_S)
-    connection.request("GET", "/console/live", headers={"Cookie": reader.cookie})
-    response = connection.getresponse()
-
-    def next_news() -> bytes:
-        while not (line := response.readline()).startswith(b"data:"):
-            pass
-        return line
-
-    first = next_news()
-    cluster.kv.put("news", b"")
-    assert next_news() != first
-    connection.close()
-
-
-def test_live_streams_are_limited_and_strangers_get_none(cluster: tauraft.Cluster) -> None:
-    import http.client
-
-    def follow(cookie: str) -> int:
-        connection = stack.enter_context(closing(http.client.HTTPConnection(server.address, timeout=PATIENCE_S)))
-        connection.request("GET", "/console/live", headers={"Cookie": cookie})
-        response = connection.getresponse()
-        if response.status == 200:
-            response.readline()  # wait until the event stream has started
-        return response.status
-
-    with tauraft.http.serve(cluster, "127.0.0.1:0") as server, ExitStack() as stack:
-        assert follow("") == 401
-        cookie = Visitor(server.address, cluster).cookie
-        assert [follow(cookie) for _ in range(MOST_READERS + 1)] == [200] * MOST_READERS + [503]
 
 
 def test_a_second_page_with_the_same_name_is_refused() -> None:
