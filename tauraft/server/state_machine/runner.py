@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
+from functools import cache
 from itertools import islice
 from sys import intern
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -247,7 +248,7 @@ class Runner:
 
     def checks_deadlines(self, name: str) -> bool:
         """Return whether a plugin's commands and queries are right even before its overdue timers have fired."""
-        return is_bundled(name) and (fsm := self.wake(name)) is not None and FsmOptions(type(fsm)).checks_deadlines
+        return is_bundled(name) and (fsm := self.wake(name)) is not None and _checks_deadlines(type(fsm))
 
     def wait_for_timers(self, name: str) -> None:
         """Make the running command or query wait if it can, and the plugin has overdue timers (SAFETY 124)."""
@@ -271,15 +272,18 @@ class Runner:
         if fired is not None and fired.row.fsm == reader and self._is_postponed is not None:
             self._is_postponed = self.awaits_cluster_clock = True
 
-    def times_of(self, name: str) -> tuple[int, int]:
-        """Return what a plugin's command or timer sees on the wall clock and on the data clock."""
-        current = self.lanes.pass_of(name)
+    def wall_ns_of(self, name: str) -> int:
+        """Return what a plugin's command or timer sees on the wall clock."""
+        current, fired = self.lanes.pass_of(name), self.lanes.fired
         if current is None:
-            return self.present.seen_by(name, self.wall_ns, is_timer=self.context.is_of_timer), self.data_ns
-        if not self.checks_deadlines(name):
-            return current.wall_ns, current.data_ns
-        is_own_timer = self.lanes.fired is not None and self.lanes.fired.row.fsm == name
-        return current.wall_ns if is_own_timer else self.wall_ns, self.data_ns
+            return self.present.seen_by(name, self.wall_ns, is_timer=self.context.is_of_timer)
+        is_own_timer = fired is not None and fired.row.fsm == name
+        return current.wall_ns if is_own_timer or not self.checks_deadlines(name) else self.wall_ns
+
+    def data_ns_of(self, name: str) -> int:
+        """Return what a plugin's command or timer sees on the data clock."""
+        current = self.lanes.pass_of(name)
+        return self.data_ns if current is None or self.checks_deadlines(name) else current.data_ns
 
     def guarded(self, fsm: FSM, code: Callable[..., R]) -> Callable[..., R]:
         """Return a function of ``fsm``, wrapped so that from level 8 on it fails if it keeps state in an attribute."""
@@ -954,3 +958,8 @@ def _unless_due(stamp_ns: int, clock_ns: int, deadline_ns: int | None) -> int:
 
 
 _BYTES_TUPLE = compile_codec(tuple[bytes, ...])
+
+
+@cache
+def _checks_deadlines(bundled: type) -> bool:
+    return FsmOptions(bundled).checks_deadlines

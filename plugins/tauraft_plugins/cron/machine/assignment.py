@@ -29,6 +29,7 @@ from tauraft_plugins.cron.machine.tables import (
     Runner,
     function_of,
     has_rows,
+    start_of_tick,
 )
 from tauraft_primitives.cron.messages import Assigned
 
@@ -203,26 +204,46 @@ class Assignment(Overlaps):
         context.answer(ticket, self._new_run(ticket, job, at, failures, is_for_all, context))
 
     def _new_run(
-        self, ticket: Ticket[Any], job: str, at: datetime, failures: int, is_for_all: bool, context: Context
+        self,
+        ticket: Ticket[Any],
+        job: str,
+        at: datetime,
+        failures: int,
+        is_for_all: bool,
+        context: Context,
+        *,
+        is_started: bool = False,
     ) -> Assigned:
+        """Store a new run of a tick. If it ``is_started`` at once, call ``_watch_started`` afterwards."""
         session = ticket.session
         token = context.new_revision()
         tick = self.ticks[job, at]
         row, runner = self._row(job), self.runners[session]
-        tick = replace(tick, token=token, attempts=tick.attempts + 1, runner=runner.owner)
+        changes = start_of_tick(context) if is_started else {}
         if not is_for_all:
             del self.pending[job, tick.order]
             self.live[job, tick.order] = at
             self._withdraw_no_process_notice(tick)
-            tick = replace(tick, open_runs=1)
-        self.ticks[job, at] = tick
-        policy = None if row is None else row.policy
-        may_be_stopped = policy is not None and policy.overlap == "replace"
-        run = Run(job, at, tick.order, session, ticket.sequence, is_for_all, failures)
-        if context.level >= NAMES_FUNCTIONS:
+            changes["open_runs"] = 1
+        tick = self.ticks[job, at] = replace(
+            tick, token=token, attempts=tick.attempts + 1, runner=runner.owner, **changes
+        )
+        may_be_stopped, function = row is not None and row.policy.overlap == "replace", ""
+        if names_functions := context.level >= NAMES_FUNCTIONS:
             function = job if row is None or is_for_all else function_of(job, row)
-            run = replace(run, function=function, may_be_stopped=may_be_stopped)
             self.load[session, function, token] = None
+        run = Run(
+            job,
+            at,
+            tick.order,
+            session,
+            ticket.sequence,
+            is_for_all,
+            failures,
+            is_started,
+            function,
+            may_be_stopped=may_be_stopped and names_functions,
+        )
         if context.level >= LIMITS_FUNCTIONS:
             self.running[run.function, token] = None
         self.runs[token] = run

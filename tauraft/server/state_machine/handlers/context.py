@@ -80,14 +80,14 @@ class CommandContext:
 
     @property
     def wall_ns(self) -> int:
-        return self._machine.times_of(self.fsm)[0]
+        return self._machine.wall_ns_of(self.fsm)
 
     @property
     def data_ns(self) -> int:
         machine = self._machine
         if machine.lanes.running is None and not machine.system.passes.rows:
             return machine.data_ns
-        return machine.times_of(self.fsm)[1]
+        return machine.data_ns_of(self.fsm)
 
     @property
     def is_of_timer(self) -> bool:
