@@ -248,7 +248,10 @@ class Runner:
 
     def checks_deadlines(self, name: str) -> bool:
         """Return whether a plugin's commands and queries are right even before its overdue timers have fired."""
-        return is_bundled(name) and (fsm := self.wake(name)) is not None and _checks_deadlines(type(fsm))
+        if not is_bundled(name) or (fsm := self.wake(name)) is None:
+            return False
+        bundled: type = type(fsm)
+        return _checks_deadlines(bundled)
 
     def wait_for_timers(self, name: str) -> None:
         """Make the running command or query wait if it can, and the plugin has overdue timers (SAFETY 124)."""
