@@ -343,12 +343,17 @@ class Rows(Sequence[tuple[Any, ...]]):
     """The result of an SQL query, as a sequence of rows.
 
     The query saw all log entries up to ``applied_index``. ``types`` holds the DuckDB type of each column.
+
+    If the query has read ``history``, it saw every change after the revision ``since``, and none before. ``since_time`` is
+    the time that was passed as ``since``, or else that of the first of those changes. Otherwise both are None.
     """
 
     columns: tuple[str, ...]
     rows: tuple[tuple[Any, ...], ...]
     applied_index: int
     types: tuple[str, ...] = ()
+    since: int | None = None
+    since_time: datetime | None = None
 
     def to_arrow(self) -> pyarrow.Table:
         """Convert the rows to an Arrow table, for use with ``to_arrow().to_pandas()`` or ``polars.from_arrow(...)``.

@@ -18,11 +18,14 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from types import MemberDescriptorType
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 import msgpack
 
 from tauraft.limits import MAX_DEPTH, MAX_ERROR_BYTES
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 Outcome: TypeAlias = Literal["not-applied", "unknown"]
 
@@ -52,6 +55,7 @@ class TauraftError(Exception):
     retry_after: float | None = None
     is_local_refusal: bool = False
     wire_attributes: ClassVar[tuple[str, ...]] = ()  # the attributes that every tauraft version sends and reads
+    _optional_attributes: ClassVar[tuple[str, ...]] = ()  # these are sent only if they are not None
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -162,7 +166,17 @@ class Compacted(_Coded):
     """The requested revision is no longer kept. ``oldest`` is the oldest revision that is still available."""
 
     oldest: int = 0
+    oldest_us: int | None = None
     wire_attributes: ClassVar[tuple[str, ...]] = ("oldest",)
+    _optional_attributes: ClassVar[tuple[str, ...]] = ("oldest_us",)
+
+    @property
+    def oldest_time(self) -> datetime | None:
+        """The earliest time for which an SQL query is answered, if it is known."""
+        from datetime import UTC, datetime, timedelta
+
+        epoch = datetime.fromtimestamp(0, UTC)
+        return None if self.oldest_us is None else epoch + timedelta(microseconds=self.oldest_us)
 
 
 class NotHolder(_Coded):
@@ -394,6 +408,7 @@ class DataDirectoryError(TauraftError):
 def to_wire(error: TauraftError) -> tuple[str, str, str, dict[str, Any]]:
     """Return the code, message, outcome and ``wire_attributes`` of an error."""
     attributes = {name: getattr(error, name) for name in error.wire_attributes}
+    attributes |= {name: value for name in error._optional_attributes if (value := getattr(error, name)) is not None}
     kind = _BY_CODE.get(error.code, Refused)
     # A plugin may raise ``Refused`` with the same code as a built-in error of another class. Mark such an error, so
     # that the receiver rebuilds it as a ``Refused``. Only this module's classes are considered, because all replicas
@@ -412,7 +427,7 @@ def from_wire(code: str, message: str, outcome: str, attributes: dict[str, Any])
             error = _from_details(attributes[_DETAILS], kind, message)
     if error is None:
         error = _from_code(kind, code, message)
-    for name in error.wire_attributes:
+    for name in (*error.wire_attributes, *error._optional_attributes):
         value = attributes.get(name)
         if value is not None or (name in attributes and name not in _state_of(error)):
             _set(error, name, tuple(value) if isinstance(value, list) else value)

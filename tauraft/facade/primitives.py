@@ -49,7 +49,7 @@ from tauraft.handle import (
     despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
-from tauraft.protocol.sql_values import argument_to_wire, to_wire, unpack_rows
+from tauraft.protocol.sql_values import argument_to_wire, from_wire, to_wire, unpack_rows
 from tauraft.protocol.system import Barrier
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 from tauraft.util.names import is_bundled
@@ -112,15 +112,16 @@ class AsyncPast:
         *,
         consistency: Consistency = "linearizable",
         timeout: float | timedelta | None = None,
+        since: datetime | int | None = None,
     ) -> Rows:
         """Run an SQL query on the cluster's state and history as of the time or revision passed to ``cluster.as_of``.
 
-        ``parameters`` and ``consistency`` are as for ``cluster.sql``.
+        ``parameters``, ``consistency`` and ``since`` are as for ``cluster.sql``.
 
         Raises ``Compacted`` if the history does not reach back that far, and ``Refused`` for a revision that does not
         exist yet. A time in the future counts as now.
         """
-        return await self._cluster._ask_sql(query, parameters, self._at, consistency, timeout)
+        return await self._cluster._ask_sql(query, parameters, self._at, since, consistency, timeout)
 
 
 class AsyncPrimitives(AsyncWith):
@@ -851,6 +852,7 @@ class AsyncPrimitives(AsyncWith):
         *,
         consistency: Consistency = "linearizable",
         timeout: float | timedelta | None = None,
+        since: datetime | int | None = None,
     ) -> Rows:
         """Run a read-only query in DuckDB's SQL on the cluster's state and history.
 
@@ -858,11 +860,14 @@ class AsyncPrimitives(AsyncWith):
         node answers from its own state, even without a leader. ``parameters`` fill ``?`` or ``$1`` by position.
 
         Each table has a view named ``<fsm>_<table>``. There are also short names such as ``kv`` and ``locks``, and
-        ``history(revision, at, view, key, value)``. The first query loads DuckDB and reads the whole state.
+        ``history(revision, at, view, key, value, command, sender)``. The first query loads DuckDB and reads the whole state.
+
+        ``history`` has every change after the time or revision ``since``, by default all that the cluster has kept. If no
+        member that answers has them all, reading it raises ``Compacted``.
 
         Raises ``Refused`` with DuckDB's message, ``TooLarge``, or ``Unavailable`` after ``timeout``.
         """
-        return await self._ask_sql(query, parameters, None, consistency, timeout)
+        return await self._ask_sql(query, parameters, None, since, consistency, timeout)
 
     def as_of(self, time: datetime | None = None, *, revision: int | None = None) -> AsyncPast:
         """Return a view for SQL queries that shows the cluster as it was at a past ``time`` or ``revision``.
@@ -874,12 +879,8 @@ class AsyncPrimitives(AsyncWith):
 
         This call does no I/O.
 
-        A node's history has a gap wherever the node received a snapshot, or could not record changes for lack of time,
-        memory or disk space. The node logs a warning and keeps running. Queries for a moment before the latest gap
-        raise ``Compacted``, but the older rows remain in the ``history`` view.
-
-        After a plugin is upgraded or retired, the earlier state of its tables can no longer be queried. The other
-        plugins lose their earlier state too if the history is kept in memory.
+        Every member gives the same answer. A query raises ``Compacted`` if no member that answers has all later changes, or
+        if it reads a table that an upgrade has converted or removed since then.
         """
         return AsyncPast(self, _check_moment(time, revision))
 
@@ -888,6 +889,7 @@ class AsyncPrimitives(AsyncWith):
         query: str,
         parameters: Sequence[Any],
         as_of: datetime | int | None,
+        since: datetime | int | None,
         consistency: Consistency,
         timeout: float | timedelta | None,
     ) -> Rows:
@@ -909,12 +911,16 @@ class AsyncPrimitives(AsyncWith):
             "query": query,
             "parameters": argument_to_wire(tuple(parameters), "parameters"),
             "as_of": to_wire(as_of),
+            "since": to_wire(_check_since(since)),
             "timeout": self._caller.timeout if seconds is None else seconds,
             "stale": self._caller.only_reads or consistency == "stale",
         }
         told = await self._caller.call("sql", arguments, seconds)
+        if since is not None and "since" not in told:
+            raise errors.Refused("older-members", "the connected member runs an earlier release, which ignores since")
         rows = tuple(row for chunk in told["chunks"] for row in unpack_rows(chunk))
-        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told["types"]))
+        start = told.get("since"), from_wire(told.get("since_time"))
+        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told["types"]), *start)
 
     async def tables(self) -> tuple[TableInfo, ...]:
         """List the tables of all state machines on the connected node. Tables of third-party plugins come first."""
@@ -1041,9 +1047,21 @@ def _check_moment(time: datetime | None, revision: int | None) -> datetime | int
         return check_revision(revision, "revision")
     if not isinstance(time, datetime):
         raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; pass a revision as revision=")
+    return _check_aware(time, "time")
+
+
+def _check_since(since: datetime | int | None) -> datetime | int | None:
+    if isinstance(since, datetime):
+        return _check_aware(since, "since")
+    if not isinstance(since, int | None):
+        raise TypeError(f"since must be a datetime or a revision, not {type(since).__name__}")
+    return None if since is None else check_revision(since, "since")
+
+
+def _check_aware(time: datetime, option: str) -> datetime:
     if time.tzinfo is None:
         raise errors.InvalidArgument(
-            "the datetime has no timezone; pass an aware one, for example with tzinfo=UTC", option="time"
+            "the datetime has no timezone; pass an aware one, for example with tzinfo=UTC", option=option
         )
     return time
 

@@ -108,7 +108,12 @@ CALLS: Final[Mapping[str, CallRule]] = {
         is_linearizable_read=True,
         is_alike_everywhere=True,
         needs_sql_slot=True,
-        takes={"query": str, "timeout": int | float | None},
+        takes={"query": str, "timeout": int | float | None, "horizon": int | None},
+    ),
+    # Members ask each other which changes of the history they have, and copy them.
+    "history_reach": CallRule(Access.OPERATOR, is_idempotent=True, takes={"cluster": bytes}),
+    "history_read": CallRule(
+        Access.OPERATOR, is_idempotent=True, takes={"cluster": bytes, "revision": int, "offset": int}
     ),
     # Membership and leadership.
     "add_voter": CallRule(

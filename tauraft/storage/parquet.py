@@ -40,7 +40,7 @@ _MAGIC = b"PAR1"
 _length, _length_at = Struct("<I").pack, Struct("<I").unpack_from
 
 # Thrift's field types, and Parquet's enum values.
-_I32, _I64, _BINARY, _LIST, _STRUCT = 5, 6, 8, 9, 12
+_TRUE, _FALSE, _I16, _I32, _I64, _BINARY, _LIST, _STRUCT = 1, 2, 4, 5, 6, 8, 9, 12
 _INT64, _BYTE_ARRAY, _UTF8, _UINT_64, _DATA_PAGE = 2, 6, 0, 14, 0
 _PLAIN, _RLE = 0, 3
 _UNCOMPRESSED, _GZIP = 0, 2
@@ -235,12 +235,7 @@ class TableReader:
     def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
         self._read = read
         with _parsing():
-            end = read(max(0, size - 8), 8)
-            if end[4:] != _MAGIC:
-                raise ValueError(f"expected the file to end with the Parquet marker {_MAGIC!r}, got {end[4:]!r}")
-            length = int.from_bytes(end[:4], "little")
-            footer, _ = _read_struct(read(size - 8 - length, length), 0)
-            self._groups: list[dict[int, Any]] = footer[4]
+            self._groups: list[dict[int, Any]] = _read_footer(read, size)[4]
             self.group_count = len(self._groups)
             self.row_count: int = sum(group[3] for group in self._groups)
             self.uncompressed_bytes: int = sum(group[2] for group in self._groups)
@@ -254,6 +249,43 @@ class TableReader:
             return list(zip(map(known.__getitem__, names), keys, values, strict=True))
 
 
+def first_and_last(read: Callable[[int, int], bytes], size: int) -> tuple[int, int]:
+    """Return the first and the last value of a file's first column, which must be UNSIGNED and sorted.
+
+    Return zeros if the file has no rows. Raises ``SnapshotCorrupt`` if it cannot be parsed.
+    """
+
+    def ends_of(group: dict[int, Any]) -> tuple[bytes, bytes]:
+        described = group[1][0][3]
+        if 12 in described:  # DuckDB wrote the history files of 816798e, with other encodings but with statistics
+            return described[12][6], described[12][5]
+        page = _read_page(read, described)
+        return page[:8], page[-8:]
+
+    with _parsing():
+        groups = _read_footer(read, size)[4]
+        if not groups:
+            return 0, 0
+        return int.from_bytes(ends_of(groups[0])[0], "little"), int.from_bytes(ends_of(groups[-1])[1], "little")
+
+
+def _read_footer(read: Callable[[int, int], bytes], size: int) -> dict[int, Any]:
+    end = read(max(0, size - 8), min(size, 8))
+    if end[4:] != _MAGIC:
+        raise ValueError(f"expected the file to end with the Parquet marker {_MAGIC!r}, got {end[4:]!r}")
+    length = int.from_bytes(end[:4], "little")
+    if length > size - 8:
+        raise ValueError(f"the footer has {length} bytes, but the file has only {size}")
+    return _read_struct(read(size - 8 - length, length), 0)[0]
+
+
+def _read_page(read: Callable[[int, int], bytes], described: dict[int, Any]) -> bytes:
+    chunk = read(described[9], described[7])
+    head, start = _read_struct(chunk, 0)
+    page = chunk[start : start + head[3]]
+    return zlib.decompress(page, wbits=31, bufsize=head[2]) if described[4] == _GZIP else page
+
+
 @contextmanager
 def _parsing() -> Iterator[None]:
     try:
@@ -264,11 +296,7 @@ def _parsing() -> Iterator[None]:
 
 def _read_column(read: Callable[[int, int], bytes], described: dict[int, Any], count: int) -> list[bytes]:
     """Read the ``count`` values of a bytes or text column that has no NULLs."""
-    chunk = read(described[9], described[7])
-    head, start = _read_struct(chunk, 0)
-    page = chunk[start : start + head[3]]
-    if described[4] == _GZIP:
-        page = zlib.decompress(page, wbits=31, bufsize=head[2])
+    page = _read_page(read, described)
     first = page[: 4 + _length_at(page)[0]]
     # All values are equal, as in the table column.
     if count > 1 and len(first) * count == len(page) and first * count == page:
@@ -293,6 +321,8 @@ def _read_struct(data: bytes, at: int) -> tuple[dict[int, Any], int]:
 
 
 def _read_value(kind: int, data: bytes, at: int) -> tuple[Any, int]:
+    if kind in (_TRUE, _FALSE):
+        return kind == _TRUE, at
     if kind == _STRUCT:
         return _read_struct(data, at)
     if kind == _LIST:
@@ -308,7 +338,7 @@ def _read_value(kind: int, data: bytes, at: int) -> tuple[Any, int]:
     number, at = _read_varint(data, at)
     if kind == _BINARY:
         return data[at : at + number], at + number
-    if kind in (_I32, _I64):
+    if kind in (_I16, _I32, _I64):
         return number >> 1, at
     raise ValueError(f"unsupported Thrift field type {kind} in the Parquet metadata")
 

@@ -19,7 +19,6 @@ from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
-from tauraft.protocol.sql_values import from_wire
 from tauraft.protocol.system import KEPT_FOR_GOOD_S, EvictHistory, Resume, Retire, RetryTimers, UseToken
 from tauraft.server.administration import quota, report, upgrades
 from tauraft.server.administration.backups import Backups
@@ -33,11 +32,13 @@ from tauraft.server.administration.members.reservations import Reservations
 from tauraft.server.administration.members.stopping import Stopping
 from tauraft.server.administration.members.transfer import await_successor, transfer_leadership
 from tauraft.server.administration.node_services import NodeServices
+from tauraft.server.administration.past.copying import Copying
+from tauraft.server.administration.past.queries import Queries
+from tauraft.server.administration.past.survey import Survey
 from tauraft.server.administration.recovery import Recovery
 from tauraft.server.administration.waiting import ask_while_leading, must_lead, wait_for_timers, wait_or_raise
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
 from tauraft.server.sql import timers
-from tauraft.server.sql.recorder import as_of_from_wire
 from tauraft.server.state_machine import is_editable, levels
 from tauraft.util.addresses import meant_peer_id
 from tauraft.util.names import is_bundled
@@ -53,7 +54,9 @@ class Administration:
         self._replica, self._services = replica, services
         self.backups = Backups(replica, services)
         reservations = self._reservations = Reservations(replica.clock_ns)
-        self.stopping = Stopping(replica, services, reservations)
+        survey = Survey(replica, services)
+        self.copying = Copying(replica, services, survey)
+        self.stopping = Stopping(replica, services, reservations, self.copying.is_needed)
         membership = MembershipChanges(replica, services, reservations)
         self.add = membership.add
         self.asked_to_leave = trio.Event()  # set after each attempt of this member to leave; its waiter replaces it
@@ -78,7 +81,9 @@ class Administration:
             "quota": self._quota,
             "set_quota": self._set_quota,
             "evict_history": self._evict_history,
-            "sql": self._sql,
+            "sql": Queries(replica, services, survey).answer,
+            "history_reach": survey.report,
+            "history_read": self.copying.read,
             "tables": self._tables,
             "browse": self._browse,
             "snapshot": self.backups.snapshot,
@@ -97,6 +102,7 @@ class Administration:
         """Do the background work until this task is cancelled."""
         async with trio.open_nursery() as tasks:
             tasks.start_soon(self.backups.run)
+            tasks.start_soon(self.copying.run)
             tasks.start_soon(RemovalWatch(self._replica, self._services).run)
 
     def close(self) -> None:
@@ -198,37 +204,6 @@ class Administration:
             for member in report.members(self._replica):
                 tasks.start_soon(ask, member)
         return sorted(found, key=lambda about: about["peer_id"])
-
-    async def _sql(self, arguments: dict[str, Any]) -> Any:
-        """Run a SQL query. It sees every write that was acknowledged before the call.
-
-        With ``stale``, the query reads this replica's current state instead, which may be behind.
-        """
-        from tauraft.server.sql.database import Question
-
-        seconds = float(arguments.get("timeout") or SQL_TIMEOUT_S)
-        with trio.move_on_after(max(0.0, seconds)) as waited:
-            if not arguments.get("stale"):
-                await confirm_read(self._replica)
-        if waited.cancelled_caught:
-            raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
-        if not arguments.get("stale"):
-            machine = self._replica.machine
-            behind = machine.lanes.behind(machine.wall_ns, machine.data_ns)
-            await wait_for_timers(self._replica, behind, waited.deadline - trio.current_time())
-        try:
-            parameters, as_of = from_wire(arguments["parameters"]), as_of_from_wire(arguments.get("as_of"))
-        except (ArithmeticError, LookupError, TypeError, ValueError) as error:
-            raise InvalidCommand(f"the query's parameters cannot be read ({error!r:.100}); nothing was run") from error
-        self._replica.machine.must_have_rows()
-        question = Question(arguments["query"], parameters, as_of)
-        told = await self._replica.recorder.ask(question, seconds)
-        return {
-            "columns": list(told.columns),
-            "types": list(told.types),
-            "chunks": list(told.chunks),
-            "applied_index": told.index,
-        }
 
     async def _tables(self, arguments: dict[str, Any]) -> Any:
         self._replica.machine.must_have_rows()

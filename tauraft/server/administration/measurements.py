@@ -24,7 +24,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     newest = max(raft.commit, replica.trust.last_of_leader(raft.term))
     own = replica.health.own()
     for name, value in {
-        "is_ready": own.is_ready and accepts,
+        "is_ready": own.is_ready and accepts and not replica.recorder.is_copying,
         "is_leader": raft.role is Role.LEADER,
         "has_leader": raft.leader is not None,
         "voters": len(membership.voters),

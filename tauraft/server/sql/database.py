@@ -3,8 +3,8 @@
 The database has four tables:
 
 - ``internal.state (view, key, value)`` holds each row of each plugin table, as JSON.
-- ``internal.recent (revision, at, view, key, old, new)`` holds the latest row changes. Older changes are read from the
-  *sealed* history files, which are the ones that are full and have been converted to Parquet.
+- ``internal.recent (revision, at, view, key, old, new, command, sender)`` holds the latest row changes. Older ones are
+  read from the *sealed* history files, which are the ones that are full and have been converted to Parquet.
 - ``internal.decoded`` has the same columns. Its changes replace those that other code has recorded (``sql.encoded``).
 - ``internal.timers (line)`` holds the pending timers as of the last query that needed them (``sql.timers``).
 
@@ -14,8 +14,7 @@ that plugins declare in ``sql_views``.
 To use it, load rows and changes as lines of text in the format of ``sql.history`` (``load_rows``, ``add_changes``).
 Then run a query with ``cursor().run``. Queries may run concurrently, but writes must come from one thread at a time.
 
-``as_of`` computes a past state by undoing the later changes. It can therefore go back only to the most recent gap in
-the history.
+``sql.past_views`` decides what a query sees of the past.
 
 Queries cannot change anything. Only a single SELECT (or its EXPLAIN) is accepted, and it runs in a read-only
 transaction. DuckDB's configuration is locked, and it cannot load extensions, see Python variables or open any files but
@@ -24,26 +23,26 @@ the history files. ``sql.process`` adds further limits.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from dataclasses import replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from tauraft.errors import Compacted, Refused, Unavailable
+from tauraft.errors import Refused, Unavailable
 from tauraft.limits import SQL_MEMORY_BYTES
 from tauraft.records import dataclass
 from tauraft.server.sql.columns import identifier, literal
 from tauraft.server.sql.encoded import ENCODED
 from tauraft.server.sql.history import HEAD, RESHAPED
-from tauraft.server.sql.json_text import MACROS, searchable
+from tauraft.server.sql.json_text import MACROS
+from tauraft.server.sql.past_views import HISTORY_VIEWS, PastViews, create_view, one_row, reads_history, refusal_in
 from tauraft.server.sql.results import fetch
 
 if TYPE_CHECKING:
     import duckdb
 
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # DuckDB receives text in pieces of about this size, and splits them into lines without holding the GIL. Loading 4,096
 # lines takes 7 ms, during which other threads wait at most 2 ms.
 _PIECE_BYTES = 512 << 10
@@ -53,17 +52,19 @@ _MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not conve
 _TEXTS = "SELECT string_split(line, chr(9)) AS f FROM (SELECT unnest(string_split($lines, chr(10))) AS line) WHERE line <> ''"
 _CHANGES = f"""
     SELECT CAST(f[1] AS UBIGINT) AS revision, CAST(f[2] AS BIGINT) AS "at", f[3] AS view, f[4] AS key,
-        nullif(f[5], '') AS old, nullif(f[6], '') AS new
+        nullif(f[5], '') AS old, nullif(f[6], '') AS new, nullif(f[7], '') AS command, nullif(f[8], '') AS sender
     FROM ({_TEXTS}) WHERE f[3] <> '{HEAD}'
 """
 _TABLES = """
     CREATE SCHEMA internal;
     CREATE TABLE internal.state (view VARCHAR, key VARCHAR, value VARCHAR);
-    CREATE TABLE internal.recent (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
+    CREATE TABLE internal.recent (
+        revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR, command VARCHAR, sender VARCHAR
+    );
     CREATE TABLE internal.decoded AS FROM internal.recent;
-    CREATE TABLE internal.stand (revision UBIGINT, "index" UBIGINT, oldest UBIGINT, oldest_at BIGINT);
-    INSERT INTO internal.stand VALUES (0, 0, 0, NULL);
-    CREATE TEMP TABLE incoming (revision UBIGINT, "at" BIGINT, view VARCHAR, key VARCHAR, old VARCHAR, new VARCHAR);
+    CREATE TABLE internal.stand (revision UBIGINT, "index" UBIGINT, oldest UBIGINT, first_revision UBIGINT, first_at BIGINT);
+    INSERT INTO internal.stand VALUES (0, 0, 0, NULL, NULL);
+    CREATE TEMP TABLE incoming AS FROM internal.recent;
     CREATE TABLE internal.timers (line JSON);
     CREATE TEMP TABLE latest (view VARCHAR, key VARCHAR, value VARCHAR);
 """
@@ -75,23 +76,22 @@ _UPDATE = """
     DELETE FROM latest;
     DELETE FROM incoming;
 """
-_HISTORY = f"""
-    SELECT revision, make_timestamptz("at") AS "at", view,
-        CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE key END AS key, {searchable("new")} AS value
-    FROM internal.changes WHERE view <> '{RESHAPED}'
-"""
+_SEALED_FILE = re.compile(r"(history|copied)-[-0-9]+[cg]\.parquet")
 _IS_ENCODED = " OR ".join(f"starts_with(coalesce({one}, ''), '{ENCODED}')" for one in ("key", "old", "new"))
-_NO_PAST_TIMERS = "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line)"
-_RESHAPED_ERROR = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """One SQL query with its parameters. ``as_of`` is a past revision or time to query, or None for the present."""
+    """One SQL query with its parameters. ``as_of`` is a past revision or time to query, or None for the present.
+
+    ``history`` has the changes after ``since``, or else after ``horizon``. If both are None, it cannot be read.
+    """
 
     query: str
     parameters: Sequence[Any] = ()
     as_of: int | datetime | None = None
+    since: int | datetime | None = None
+    horizon: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +100,8 @@ class Result:
     types: tuple[str, ...]  # DuckDB's names for the column types
     chunks: tuple[bytes, ...]  # for ``sql.values.unpack_rows``
     index: int
+    since: int | None = None  # where ``history`` began, if the query has read it
+    since_time: datetime | None = None
 
 
 class DatabaseGone(Exception):
@@ -133,6 +135,8 @@ class Database:
         if not duckdb.__version__.startswith("1."):
             config["async_threads"] = _THREADS  # the default is four for each CPU of the host
         self._writer = duckdb.connect(":memory:", config=config)
+        self._has_staged = False
+        self._has_origins: dict[str, bool] = {}  # for each sealed file, whether it has commands and senders
         self._views: Mapping[str, str] = {}
         self._short: Mapping[str, str] = {}
         self._owners: Mapping[str, str] = {}
@@ -141,7 +145,7 @@ class Database:
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
         self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
         self._writer.execute(_TABLES + MACROS)
-        self.set_sealed([])
+        self.set_history([])
         if directory is not None:
             self._writer.execute(f"SET allowed_directories = [{literal(directory)}]")
         self._writer.execute("SET enable_external_access = false")
@@ -176,13 +180,16 @@ class Database:
     def next_encoded(self, owners: Mapping[str, str]) -> list[tuple[Any, ...]]:
         """Return the next changes with encoded values, or none at the end. ``owners`` has the plugin of each view.
 
-        Changes from before the plugin's last upgrade are left out, because they had other types.
+        Changes from before an upgrade that has reshaped their table are left out, because they had other types.
         """
         if self._encoded is None:
-            reshaped = f"SELECT key AS plugin, max(revision) AS since FROM internal.changes WHERE view = '{RESHAPED}'"
+            marks = f"SELECT key AS plugin, revision, coalesce(old, '') AS kept FROM internal.changes WHERE view = '{RESHAPED}'"
+            starts = (
+                "SELECT view, coalesce(max(revision) FILTER (NOT list_contains(string_split(kept, ' '), view)), 0) AS since "
+                f"FROM (SELECT unnest(?) AS view, unnest(?) AS plugin) LEFT JOIN ({marks}) USING (plugin) GROUP BY view"
+            )
             self._encoded = self._writer.cursor().execute(
-                f"SELECT changes.* FROM internal.changes JOIN (SELECT unnest(?) AS view, unnest(?) AS plugin) USING (view) "
-                f"LEFT JOIN ({reshaped} GROUP BY key) USING (plugin) WHERE revision > coalesce(since, 0) AND ({_IS_ENCODED})",
+                f"SELECT changes.* FROM internal.changes JOIN ({starts}) USING (view) WHERE revision > since AND ({_IS_ENCODED})",
                 [list(owners), list(owners.values())],
             )
         found, size = [], 0
@@ -195,7 +202,7 @@ class Database:
         return found
 
     def load_decoded(self, lines: bytes) -> None:
-        """Store the replacements for the result of ``next_encoded``. Queries see them after the next ``set_sealed``."""
+        """Store the replacements for the result of ``next_encoded``. Queries see them after the next ``set_history``."""
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO internal.decoded {_CHANGES}", {"lines": piece})
 
@@ -206,6 +213,7 @@ class Database:
         ``add_changes``, which passes the last part.
         """
         self._changed_bytes += len(lines)
+        self._has_staged |= bool(lines)
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
 
@@ -214,29 +222,31 @@ class Database:
         self._writer.execute("BEGIN TRANSACTION")
         try:
             self.stage_changes(lines)
-            if lines:
+            if self._has_staged:
                 self._writer.execute(_UPDATE)
+                self._has_staged = False
             self._writer.execute('UPDATE internal.stand SET revision = ?, "index" = ?', [revision, index])
         except BaseException:
             self._writer.execute("ROLLBACK")
             raise
         self._writer.execute("COMMIT")
 
-    def set_oldest(self, revision: int, at_us: int | None) -> None:
-        """Record that the history is complete from ``revision`` on, which is the oldest state that ``as_of`` can read.
+    def set_history(
+        self,
+        sealed: Sequence[tuple[str, int | None]],
+        sealed_up_to: int = 0,
+        oldest: int = 0,
+        first_entry: Sequence[int] | None = None,
+    ) -> None:
+        """Say where the history is, and how far back it is complete.
 
-        ``at_us`` is the time of that revision in microseconds, or None if it is unknown.
+        Args:
+            sealed: The Parquet files in this database's directory, each with the last revision to read, or None for all.
+            sealed_up_to: The changes up to this revision are dropped from memory.
+            oldest: Every change after this revision is there.
+            first_entry: The revision and the time in microseconds of an entry that the member has applied.
         """
-        self._writer.execute("UPDATE internal.stand SET oldest = ?, oldest_at = ?", [revision, at_us])
-
-    def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
-        """Read older history from the Parquet files ``paths``, and drop the changes up to ``sealed_up_to`` from
-        memory. The files must be in this database's directory.
-        """
-        parts = "SELECT * FROM internal.recent"
-        if paths:
-            listed = ", ".join(literal(f"{self._directory}/{os.path.basename(path)}") for path in paths)
-            parts += f" UNION ALL SELECT * FROM read_parquet([{listed}], hive_partitioning = false)"
+        parts = " UNION ALL ".join(["FROM internal.recent", *self._scans_of(sealed)])
         spans = self._writer.execute("SELECT view, min(revision), max(revision) FROM internal.decoded GROUP BY view")
         if replaced := " OR ".join(
             f"(view = {literal(view)} AND revision BETWEEN {low} AND {high})" for view, low, high in spans.fetchall()
@@ -245,7 +255,12 @@ class Database:
         self._writer.execute("BEGIN TRANSACTION")
         self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [sealed_up_to])
-        self._writer.execute(f"CREATE OR REPLACE VIEW history AS {_HISTORY}")
+        for name, select in HISTORY_VIEWS.items():
+            self._writer.execute(create_view(name, select))
+        self._writer.execute(
+            "UPDATE internal.stand SET oldest = ?, first_revision = ?, first_at = ?",
+            [oldest, *(first_entry or (None, None))],
+        )
         self._writer.execute("COMMIT")
         if self._changed_bytes:
             self._free_deleted_rows()
@@ -258,16 +273,33 @@ class Database:
         self._writer.execute("CREATE OR REPLACE TABLE internal.recent AS FROM internal.recent")
         self._writer.execute("CREATE OR REPLACE TEMP TABLE incoming AS FROM incoming")
         size = f"SELECT coalesce(sum(strlen(key) + strlen(value) + {_ROW_BYTES}), 0) FROM internal.state"
-        (state_bytes,) = _one(self._writer, size)
+        (state_bytes,) = one_row(self._writer, size)
         # The copy must fit beside the queries, and cost less than the changes since the previous one.
         if state_bytes < min(self._memory_bytes // 8, self._changed_bytes // 2):
             self._writer.execute("CREATE OR REPLACE TABLE internal.state AS FROM internal.state")
             self._changed_bytes = 0
 
-    def forget_recent(self, up_to: int) -> None:
-        """Discard the changes up to revision ``up_to``. This bounds a history that is kept only in memory."""
-        self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [up_to])
-        self.set_oldest(up_to, None)
+    def _scans_of(self, sealed: Sequence[tuple[str, int | None]]) -> Iterator[str]:
+        """Yield a SELECT for each kind of file. DuckDB opens only the first file of each when it binds a view."""
+        kinds: dict[tuple[bool, bool], dict[str, int | None]] = {}
+        known, self._has_origins = self._has_origins, {}
+        for name, up_to in sealed:
+            if name not in known:
+                query = f"SELECT count(*) > 0 FROM parquet_schema({self._path(name)}) WHERE name = 'sender'"
+                (known[name],) = one_row(self._writer, query)
+            self._has_origins[name] = known[name]
+            kinds.setdefault((known[name], up_to is not None), {})[name] = up_to
+        for (has_origins, is_cut), files in kinds.items():
+            scan = (
+                f"read_parquet([{', '.join(map(self._path, files))}], hive_partitioning = false, filename = {is_cut})"
+            )
+            origins = "command, sender" if has_origins else "NULL, NULL"
+            ends = " ".join(f"WHEN {literal(name)} THEN {up_to}" for name, up_to in files.items())
+            condition = f" WHERE revision <= CASE parse_filename(filename) {ends} END" if is_cut else ""
+            yield f'SELECT revision, "at", view, key, old, new, {origins} FROM {scan}{condition}'
+
+    def _path(self, name: str) -> str:
+        return literal(f"{self._directory}/{name}")
 
     def set_views(
         self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
@@ -286,13 +318,13 @@ class Database:
             self._writer.execute(f"DROP VIEW IF EXISTS {identifier(view)}")
         self._views, self._short, self._owners = dict(views), {}, dict(owners)
         for view, select in views.items():
-            self._writer.execute(_view(view, select.format(source="internal.state")))
+            self._writer.execute(create_view(view, select.format(source="internal.state")))
         problems = []
         for name, select in short_names.items():
             try:
-                if name in self._views or name == "history":
+                if name in self._views or name in HISTORY_VIEWS:
                     raise duckdb.CatalogException("another view already has this name")
-                self._writer.execute(_view(name, select))
+                self._writer.execute(create_view(name, select))
             except duckdb.Error as error:
                 problems.append(f"{name}: {_in_a_line(error)}")
             else:
@@ -305,36 +337,8 @@ class Database:
         """Return a new cursor, which runs one query."""
         return Cursor(self, self._writer.cursor())
 
-    def show_past(self, cursor: duckdb.DuckDBPyConnection, as_of: int | datetime) -> None:
-        """Make ``cursor`` see the state at ``as_of``, by creating temporary views that shadow the regular ones."""
-        revision, oldest, oldest_at = _one(cursor, "SELECT revision, oldest, oldest_at FROM internal.stand")
-        if isinstance(as_of, datetime):
-            us = (as_of - EPOCH) // timedelta(microseconds=1)
-            (at,) = _one(
-                cursor, f'SELECT max(revision) FROM internal.changes WHERE revision > {oldest} AND "at" <= {us}'
-            )
-            if at is None and (oldest_at is None or us < oldest_at):
-                raise _compacted(oldest)
-            at = oldest if at is None else at
-        else:
-            at = as_of
-            if at > revision:
-                raise Refused("not-reached", f"as_of revision {at} is in the future; the latest revision is {revision}")
-        if at < oldest:
-            raise _compacted(oldest)
-        reshaped = dict(
-            cursor.execute(
-                f"SELECT key, max(revision) FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at} GROUP BY key"
-            ).fetchall()
-        )
-        cursor.execute(_past_macro(at))  # parsed once for all views
-        for view, select in self._views.items():
-            plugin = self._owners[view]
-            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else f"tauraft_past({literal(view)})"
-            cursor.execute(_view(view, select.format(source=source), temporary=True))
-        for name, select in self._short.items():
-            cursor.execute(_view(name, select.replace("FROM internal.timers", _NO_PAST_TIMERS), temporary=True))
-        cursor.execute(_view("history", f"{_HISTORY} AND revision <= {at}", temporary=True))
+    def show_state(self, past: PastViews, as_of: int | datetime) -> None:
+        past.show_state(as_of, self._views, self._short, self._owners)
 
 
 class Cursor:
@@ -350,7 +354,7 @@ class Cursor:
     def run(self, question: Question) -> Result:
         """Run the query and return its rows.
 
-        Raises ``Refused`` if the SQL is invalid or not read-only, ``Compacted`` if ``as_of`` is too old, ``TooLarge``
+        Raises ``Refused`` if the SQL is invalid or not read-only, ``Compacted`` if it needs missing changes, ``TooLarge``
         if the result is too large, and ``Unavailable`` if the query was interrupted.
         """
         import duckdb
@@ -358,15 +362,17 @@ class Cursor:
         cursor = self._connection
         try:
             only_reads(cursor, quote_at(question.query))
+            past = PastViews(cursor)
             if question.as_of is not None:
-                self._database.show_past(cursor, question.as_of)
-            cursor.execute("BEGIN TRANSACTION READ ONLY")
+                self._database.show_state(past, question.as_of)
+            past.hide_history()
             try:
-                (index,) = _one(cursor, 'SELECT "index" FROM internal.stand')
-                return Result(*fetch(cursor, quote_at(question.query), list(question.parameters)), index)
-            finally:
-                with suppress(duckdb.Error):
-                    cursor.execute("ROLLBACK")
+                return self._fetch(question, past)
+            except duckdb.CatalogException as error:
+                if not reads_history(error):
+                    raise
+            since, since_time = past.show_history(question.since, question.horizon)
+            return replace(self._fetch(question, past), since=since, since_time=since_time)
         except duckdb.InterruptException as error:
             raise Unavailable(
                 "the query exceeded its timeout and was stopped; simplify it or raise the timeout"
@@ -374,9 +380,24 @@ class Cursor:
         except duckdb.OutOfMemoryException as error:
             raise out_of_memory() from error
         except duckdb.Error as error:
-            if reshaped := _RESHAPED_ERROR.search(str(error)):
-                raise Compacted(reshaped[0], oldest=int(reshaped[1])) from error
-            raise Refused("sql", _in_a_line(error)) from error
+            if isinstance(error, duckdb.IOException) and _SEALED_FILE.search(str(error)):
+                raise Unavailable(
+                    f"a history file could not be read, perhaps because retention has just dropped it "
+                    f"({_in_a_line(error)}); retry, or ask another member",
+                    outcome="not-applied",
+                ) from error
+            raise refusal_in(error) or Refused("sql", _in_a_line(error)) from error
+
+    def _fetch(self, question: Question, past: PastViews) -> Result:
+        import duckdb
+
+        self._connection.execute("BEGIN TRANSACTION READ ONLY")
+        try:
+            index = past.check()
+            return Result(*fetch(self._connection, quote_at(question.query), list(question.parameters)), index)
+        finally:
+            with suppress(duckdb.Error):
+                self._connection.execute("ROLLBACK")
 
     def interrupt(self) -> None:
         self._connection.interrupt()
@@ -450,43 +471,6 @@ def quote_at(query: str) -> str:
         token = text[offset:end]
         found += b'"at"' + token[2:] if is_name else token
     return (text[: tokens[0][0]] + found).decode()
-
-
-def _view(name: str, select: str, *, temporary: bool = False) -> str:
-    return f"CREATE OR REPLACE {'TEMP ' if temporary else ''}VIEW {identifier(name)} AS {select}"
-
-
-def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
-    found = cursor.execute(query).fetchone()
-    assert found is not None
-    row: tuple[Any, ...] = found
-    return row
-
-
-def _past_macro(revision: int) -> str:
-    """Return the SQL that defines ``tauraft_past(name)`` as the rows that one view had at ``revision``.
-
-    Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
-    """
-    later = f"FROM internal.changes WHERE view = wanted AND revision > {revision} GROUP BY key"
-    unchanged = (
-        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
-    )
-    undone = f"SELECT wanted, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
-    return f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE ({unchanged} UNION ALL {undone})"
-
-
-def _unreadable(plugin: str, revision: int) -> str:
-    """Return an SQL row source that raises an error when it is read.
-
-    It stands in for a plugin's unavailable history, so that only queries on that plugin's tables fail.
-    """
-    why = f"the plugin {plugin} was upgraded or retired at revision {revision}; its tables cannot be read as of an earlier one"
-    return f"(SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text))"
-
-
-def _compacted(oldest: int) -> Compacted:
-    return Compacted(f"as_of is too old: complete history only reaches back to revision {oldest}", oldest=oldest)
 
 
 def _in_a_line(error: Exception) -> str:

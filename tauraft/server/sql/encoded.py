@@ -84,13 +84,13 @@ def _known_parts(schema: Schema, packed: Any) -> Any:
 
 
 def decoded_lines(changes: Iterable[Sequence[Any]], tables: Mapping[str, tuple[Table[Any, Any], TableShape]]) -> bytes:
-    """Return a history line for each (revision, time, view, key, old, new), decoded as far as this code can."""
+    """Return a history line for each row of ``internal.changes``, decoded as far as this code can."""
     lines = []
-    for revision, at_us, view, key, *rows in changes:
+    for revision, at_us, view, key, *rows, command, sender in changes:
         table, shape = tables[view]
         key = _decoded(key, table.key_codec.decode, shape.key_to_json)
         old, new = (_decoded(row or "", table.row_codec.decode, shape.row_to_json) for row in rows)
-        lines.append(f"{revision}\t{at_us}\t{view}\t{key}\t{old}\t{new}\n")
+        lines.append(f"{revision}\t{at_us}\t{view}\t{key}\t{old}\t{new}\t{command or ''}\t{sender or ''}\n")
     return "".join(lines).encode()
 
 

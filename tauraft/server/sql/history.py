@@ -3,16 +3,17 @@
 The current file is ``history-<number>-<start>-<c|g>.tsv``. A full file is *sealed*, which means converted to
 ``.parquet`` (an eighth of the size, and readable by many tools). ``start`` is the revision after which the file's
 changes begin. ``c`` means that the file continues the previous one, and ``g`` that changes are missing in between (a
-*gap*). The oldest files are deleted when the total size exceeds ``max_bytes``.
+*gap*). ``sql.archive`` keeps the sealed files, and deletes the oldest when the total size exceeds ``max_bytes``.
 
 The current file consists of one block for each ``append``. A block is a header line followed by one line for each
 changed row, with tabs between the fields::
 
     header:  revision  time  "#"   block size  crc32c  log index
-    change:  revision  time  view  key         old     new
+    change:  revision  time  view  key         old     new        [command  sender]
 
-Times are in microseconds. ``key``, ``old`` and ``new`` are JSON, and ``old`` or ``new`` is empty if the row did not
-exist. ``sql.encoded`` describes the values that the member's code could not read. ``crc32c`` covers the whole block.
+Times are in microseconds. ``key``, ``old``, ``new`` and ``sender`` are JSON, and ``old`` or ``new`` is empty if the row
+did not exist. An empty ``key`` says that an upgrade or a retirement has replaced or removed all rows of the table. Such
+lines, and the last two fields, are written from the cluster level ``NAMES_SENDERS`` on. ``sql.encoded`` describes the values that the member's code could not read. ``crc32c`` covers the whole block.
 ``open`` discards a torn or damaged block, and everything after it.
 
 A header names the last revision that has been written completely. Suppose that revision 8 needs three blocks, which
@@ -29,21 +30,25 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise, zip_longest
 from typing import Any, BinaryIO
 
 from crc32c import crc32c
 
 from tauraft.limits import MIB
 from tauraft.records import dataclass
+from tauraft.server.sql.archive import Archive, Piece
+from tauraft.server.sql.reach import Reach
 from tauraft.storage.file_system import File, FileSystem, open_private, read_whole, write_atomically
 from tauraft.storage.parquet import Column, Kind, ParquetWriter
 
 FORMAT = 1
 HEAD = "#"
 # A history line with this view name records that a plugin was upgraded or retired at that revision. The line's key is
-# the plugin's name.
+# the plugin's name. Its old value lists the views whose tables the new version has taken over as they were.
 RESHAPED = "#reshaped"
 _FORMAT_FILE = "format"
 _NAME = re.compile(r"history-(\d{8})-(\d{20})-([cg])\.(tsv|parquet)")
@@ -91,7 +96,8 @@ class HistoryFiles:
         self._live: Part | None = None
         self._file: File | None = None
         self._size = 0
-        self.stand = self._began = HistoryEnd(0, 0)
+        self.stand = HistoryEnd(0, 0)
+        self.archive = Archive(directory, files)
 
     # Opening.
 
@@ -110,7 +116,6 @@ class HistoryFiles:
         if found != mark:
             self.remove_all()
             write_atomically(self._files, path, mark)
-            return None
         for name in self._files.list_directory(self._directory):
             if name.endswith(".tmp"):
                 self._files.unlink(self._path(name))
@@ -124,7 +129,44 @@ class HistoryFiles:
                 self._files.unlink(part.path)
             elif not part.is_sealed and part.number != live:
                 self._seal_part(part)
+        if not self.archive.read_horizon():
+            self._convert_older_files()
+        self._take_stock()
         return stand
+
+    def _convert_older_files(self) -> None:
+        """Store the horizon of files that a release up to 762457d has written, and correct where they start.
+
+        After a snapshot, such a release could name a file as if it had the snapshot's own revision.
+        """
+        parts = self.parts()
+        for part in parts:
+            follows_gap = (
+                not part.continues and part.number > 1 and (part.is_sealed or self.stand.revision > part.start)
+            )
+            if follows_gap and self._first_revision(part) != part.start + 1:
+                path = self._name(part.number, part.start + 1, False, "parquet" if part.is_sealed else "tsv")
+                self._files.rename(part.path, path)
+        parts = self.parts()
+        if self._live is not None:
+            self._live = parts[-1]
+        self.archive.move_horizon(dropped=parts[0].start if parts and parts[0].number > 1 else 0)
+
+    def _first_revision(self, part: Part) -> int:
+        if part.is_sealed:
+            return self.archive.revisions_in(posixpath.basename(part.path))[0]
+        changes = (line.split(b"\t", 3) for lines in self.live_lines() for line in lines.splitlines())
+        return next((int(fields[0]) for fields in changes if fields[2] != HEAD.encode()), 0)
+
+    def _take_stock(self) -> None:
+        pieces = []
+        for part, following in pairwise(self.parts()):
+            name, end = posixpath.basename(part.path), following.start
+            is_continued = following.continues and following.number == part.number + 1
+            if not is_continued:  # only the content says how far this file goes
+                end = max(part.start, min(end, self.archive.revisions_in(name)[1]))
+            pieces.append(Piece(end, part.start, name, part.size_bytes, not is_continued))
+        self.archive.load(pieces, self.live_start)
 
     def _open_live(self) -> HistoryEnd | None:
         """Open the newest text file that has a valid header. Files without one were never completed, and are
@@ -136,13 +178,11 @@ class HistoryFiles:
                 return None
             file = self._files.open(live.path)
             self._file = file  # so that ``close`` closes it if reading fails
-            began = stand = None
-            for stand, self._size in _finished_blocks(file):
-                began = began or stand
-            if began is not None and stand is not None:
+            if last := deque(_finished_blocks(file), maxlen=1):
+                stand, self._size = last[0]
                 if self._size < file.size():
                     file.truncate(self._size)
-                self._live, self._began, self.stand = live, began, stand
+                self._live, self.stand = live, stand
                 return stand
             self.close()
             self._files.unlink(live.path)
@@ -171,18 +211,21 @@ class HistoryFiles:
                 )
         return sorted(found, key=lambda part: (part.number, part.is_sealed))
 
-    def oldest(self) -> tuple[int, int | None]:
-        """Return the revision at which the newest gap-free part of the history starts, and that revision's time.
+    @property
+    def live_start(self) -> int:
+        """The revision after which the changes of the current file begin."""
+        return self.stand.revision if self._live is None else self._live.start
 
-        The time is in microseconds, or None if it is unknown.
-        """
-        first = None
-        for first in reversed(self.parts()):
-            if not first.continues:
-                break
-        if first is None:
-            return self.stand.revision, self.stand.at_us
-        return first.start, None if first.is_sealed else self._began.at_us
+    @property
+    def sealed(self) -> tuple[tuple[str, int | None], ...]:
+        """The names of the sealed files to read, each with the last revision to read from it, or None for all."""
+        cover = self.archive.cover
+        return tuple((one.name, up_to if up_to < one.end or one.is_doubtful else None) for one, up_to in cover)
+
+    def reach(self) -> Reach:
+        archive = self.archive
+        ranges, size_bytes = archive.ranges(self.stand.revision), archive.size_bytes + self._size
+        return Reach(ranges, self.max_bytes, size_bytes, archive.dropped, archive.horizon, has_files=True)
 
     def live_lines(self) -> Iterator[bytes]:
         """Yield the lines of the file being appended to, including its block headers, about a megabyte at a time."""
@@ -206,18 +249,32 @@ class HistoryFiles:
         self.close()
         number = 1 + max((part.number for part in last), default=0)
         kept = continues and bool(last)
-        path = self._path(f"history-{number:08d}-{stand.revision:020d}-{'c' if kept else 'g'}.tsv")
+        path = self._name(number, stand.revision, kept, "tsv")
         self._live = Part(number, stand.revision, kept, False, path, 0)
         self._file = self._files.open(path, create=True, exclusive=True)
         self._size = 0
-        self._began = stand
         self.append(b"", stand)
         # The new file is durable before the old one is sealed. If a crash leaves both, ``open`` seals the old one.
         self._file.sync_data()
         self._files.sync_directory(self._directory)
         if before is not None:
             self._seal_part(before)
-        self._reap()
+        self._take_stock()
+        self.archive.drop_beyond(self.max_bytes - self._size)
+
+    def receive(self, piece: Piece, offset: int, content: bytes) -> bool:
+        """Store a part of another member's file. Return False if retention would drop that file at once."""
+        archive = self.archive
+        newer_bytes = sum(one.size_bytes for one, _ in archive.cover if one.end > piece.end)
+        if newer_bytes + piece.size_bytes > self.max_bytes:
+            archive.move_horizon(dropped=min(piece.end, self.reach().start))
+            return False
+        archive.receive(piece, offset, content)
+        archive.drop_beyond(self.max_bytes)
+        return True
+
+    def move_horizon(self, horizon: int) -> None:
+        self.archive.move_horizon(horizon=horizon)
 
     def append(self, lines: bytes, stand: HistoryEnd) -> None:
         """Append change lines to the current file, as one block.
@@ -273,14 +330,8 @@ class HistoryFiles:
         self._files.sync_directory(self._directory)
         self._files.unlink(part.path)
 
-    def _reap(self) -> None:
-        parts = self.parts()
-        total = sum(part.size_bytes for part in parts)
-        for part in parts[:-1]:
-            if total <= self.max_bytes:
-                return
-            self._files.unlink(part.path)
-            total -= part.size_bytes
+    def _name(self, number: int, start: int, continues: bool, suffix: str) -> str:
+        return self._path(f"history-{number:08d}-{start:020d}-{'c' if continues else 'g'}.{suffix}")
 
     def _path(self, name: str) -> str:
         return posixpath.join(self._directory, name)
@@ -341,6 +392,7 @@ _COLUMNS = (
     Column("revision", Kind.UNSIGNED), Column("at", Kind.INTEGER), Column("view", Kind.TEXT), Column("key", Kind.TEXT),
     Column("old", Kind.TEXT, is_optional=True), Column("new", Kind.TEXT, is_optional=True),
 )  # fmt: skip
+_ORIGIN = (Column("command", Kind.TEXT, is_optional=True), Column("sender", Kind.TEXT, is_optional=True))
 
 
 def seal_lines(source: str, target: str) -> None:
@@ -350,10 +402,13 @@ def seal_lines(source: str, target: str) -> None:
     """
     # The default buffer is 4 KB, and each read would take the GIL from the engine's thread.
     with open(source, "rb", buffering=MIB) as lines, open(target, "xb", opener=open_private) as sealed:
-        writer = ParquetWriter(sealed.write, _COLUMNS)
+        has_origins = any(line.count(b"\t") >= len(_COLUMNS) for line in lines)
+        columns = _COLUMNS + _ORIGIN if has_origins else _COLUMNS
+        lines.seek(0)
+        writer = ParquetWriter(sealed.write, columns)
         while (changes := _next_changes(lines)) is not None:
             if changes:
-                writer.add_group(_columns_of(changes))
+                writer.add_group(_columns_of(changes, len(columns)))
         writer.finish()
 
 
@@ -372,7 +427,8 @@ def _next_changes(lines: BinaryIO) -> list[list[bytes]] | None:
     return changes
 
 
-def _columns_of(changes: list[list[bytes]]) -> list[Sequence[Any]]:
-    revisions, moments, *texts = zip(*changes, strict=True)
+def _columns_of(changes: list[list[bytes]], count: int) -> list[Sequence[Any]]:
+    changes[0] += [b""] * (count - len(changes[0]))
+    revisions, moments, *texts = zip_longest(*changes, fillvalue=b"")
     changes.clear()  # free the memory now, because the caller still refers to this list
     return [list(map(int, revisions)), list(map(int, moments)), *texts]

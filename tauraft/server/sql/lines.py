@@ -7,7 +7,9 @@ describes the format of a line, and ``sql.columns`` the JSON in it.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import lru_cache
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -19,6 +21,7 @@ from tauraft.server.sql.columns import TableShape, ToJSON, any_to_json
 from tauraft.server.sql.encoded import encoded_to_json
 from tauraft.server.sql.history import RESHAPED
 from tauraft.server.state_machine import RevisionChanges
+from tauraft.server.state_machine.sessions.store import Sender
 from tauraft.util.names import SYSTEM
 
 # A block normally ends with the first revision that brings it to this size. If a block reaches twice this size, it ends
@@ -26,6 +29,9 @@ from tauraft.util.names import SYSTEM
 BLOCK_BYTES: Final = MIB
 _MANIFEST: Final = f"{SYSTEM}/manifest"
 _SYSTEM_TABLES: Final = f"{SYSTEM}/"
+# The frame of an upgrade or a retirement gets a change of this table. Its key is the plugin, its old row has the names of
+# the tables that were kept, and its new row those of the tables that were replaced or removed.
+UPGRADE: Final = f"{SYSTEM}/{RESHAPED}"
 
 
 class Block(NamedTuple):
@@ -40,11 +46,16 @@ class Block(NamedTuple):
 
 
 def change_blocks(
-    frames: Iterable[RevisionChanges], shapes: Mapping[str, TableShape], undeclared: Container[str] = ()
+    frames: Iterable[RevisionChanges],
+    shapes: Mapping[str, TableShape],
+    undeclared: Container[str] = (),
+    *,
+    has_origins: bool = True,
 ) -> Iterator[Block]:
     """Yield the history lines of ``frames`` in blocks, with one line for each plugin row that changed in a revision.
 
-    The keys and rows of the tables in ``undeclared`` are bytes, and stay encoded.
+    The keys and rows of the tables in ``undeclared`` are bytes, and stay encoded. With ``has_origins``, a line names
+    its command and its sender.
     """
     # The fields are joined only once, because each copy of a large value's text takes megabytes.
     fields: list[bytes] = []
@@ -63,17 +74,20 @@ def change_blocks(
     for revision, of_revision in groupby(frames, attrgetter("revision")):
         if size >= BLOCK_BYTES:
             yield take(last)
-        merged: dict[tuple[str, Any], tuple[int, Any, Any]] = {}
+        merged: dict[tuple[str, Any], tuple[int, Any, Any, bytes]] = {}
         # One revision may have several frames, for example when a grant or an answer causes further changes.
         for last in of_revision:
             at_us = last.wall_ns // 1_000
+            ending = _ending(last.command, last.sender) if has_origins and last.command else b"\n"
             for table, key, old, new in last.changes:
                 if not table.startswith(_SYSTEM_TABLES):
                     first = merged.get((table, key))
-                    merged[table, key] = (at_us, old if first is None else first[1], new)
-                elif table == _MANIFEST and reshaped_by([(table, key, old, new)]):
-                    fields.append(f"{revision}\t{at_us}\t{RESHAPED}\t{key}\t\t\n".encode())
-        for (table, key), (at_us, old, new) in merged.items():
+                    merged[table, key] = (at_us, old if first is None else first[1], new, ending)
+                elif table == UPGRADE:
+                    kept = " ".join(sorted(map(view_name, old)))
+                    fields.append(f"{revision}\t{at_us}\t{RESHAPED}\t{key}\t{kept}\t\n".encode())
+                    fields += (f"{revision}\t{at_us}\t{view_name(one)}\t\t\t".encode() + ending for one in sorted(new))
+        for (table, key), (at_us, old, new, ending) in merged.items():
             if size >= 2 * BLOCK_BYTES:
                 yield take(None)
             shape = shapes.get(table)
@@ -86,8 +100,8 @@ def change_blocks(
             after = b"" if new is ABSENT else _json(row_to_json, new).encode()
             written[table, key] = new, after
             start = f"{revision}\t{at_us}\t{view}\t{_json(key_to_json, key)}\t".encode()
-            fields += (start, before, b"\t", after, b"\n")
-            size += len(start) + len(before) + len(after) + 2
+            fields += (start, before, b"\t", after, ending)
+            size += len(start) + len(before) + len(after) + len(ending) + 1
     if last is not None:
         yield take(last)
 
@@ -118,6 +132,14 @@ def reshaped_by(changes: Iterable[Change]) -> str:
         ):
             return str(name)
     return ""
+
+
+@lru_cache(maxsize=4_096)
+def _ending(command: str, sender: Sender | None) -> bytes:
+    """Return the end of a history line, from the tab before its command."""
+    named = {} if sender is None else {name: value or None for name, value in sender._asdict().items()}
+    text = json.dumps(named, ensure_ascii=False, separators=(",", ":")) if named else ""
+    return f"\t{command}\t{text}\n".encode(errors="replace")
 
 
 def _json(to_json: Callable[[Any], str], value: Any) -> str:

@@ -74,9 +74,7 @@ _WRITES: Final = frozenset(
         "load_decoded",
         "stage_changes",
         "add_changes",
-        "set_oldest",
-        "set_sealed",
-        "forget_recent",
+        "set_history",
         "set_views",
     }
 )
@@ -294,14 +292,14 @@ class DatabaseProcess:
     def add_changes(self, lines: bytes, revision: int, index: int) -> None:
         self._write("add_changes", lines, revision, index)
 
-    def set_oldest(self, revision: int, at_us: int | None) -> None:
-        self._write("set_oldest", revision, at_us)
-
-    def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
-        self._write("set_sealed", [f"./{os.path.basename(path)}" for path in paths], sealed_up_to)
-
-    def forget_recent(self, up_to: int) -> None:
-        self._write("forget_recent", up_to)
+    def set_history(
+        self,
+        sealed: Sequence[tuple[str, int | None]],
+        sealed_up_to: int = 0,
+        oldest: int = 0,
+        first_entry: Sequence[int] | None = None,
+    ) -> None:
+        self._write("set_history", sealed, sealed_up_to, oldest, first_entry)
 
     def set_views(
         self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
@@ -323,9 +321,9 @@ class _RemoteCursor:
 
     def run(self, question: Question) -> Result:
         parameters = [to_wire(value) for value in question.parameters]
-        is_sent = False
+        moments, is_sent = (question.as_of, question.since, question.horizon), False
         try:
-            self._wire.send(["run", [question.query, parameters, to_wire(question.as_of)]])
+            self._wire.send(["run", [question.query, parameters, *map(to_wire, moments)]])
             is_sent = True
             return self._result()
         except DatabaseGone as error:
@@ -338,7 +336,7 @@ class _RemoteCursor:
         has_had_grace = False
         while True:
             try:
-                columns, types, chunks, index = self._wire.answer()
+                columns, types, chunks, index, since, since_time = self._wire.answer()
             except TimeoutError:
                 if has_had_grace:
                     self._database.close("the node ended it, because another query did not stop at its timeout")
@@ -348,7 +346,7 @@ class _RemoteCursor:
                     ) from None
                 has_had_grace = self._is_interrupted
             else:
-                return Result(tuple(columns), tuple(types), tuple(chunks), index)
+                return Result(tuple(columns), tuple(types), tuple(chunks), index, since, from_wire(since_time))
 
     def interrupt(self) -> None:
         self._is_interrupted = True
@@ -514,9 +512,9 @@ class _Server:
         elif method in _WRITES:
             self._writes.put(lambda: _answer(wire, getattr(self._database, method), *arguments))
 
-    def _ask(self, wire: _Wire, text: str, parameters: list[Any], as_of: Any) -> None:
+    def _ask(self, wire: _Wire, text: str, parameters: list[Any], *moments: Any) -> None:
         query = _Query(wire, self._database.cursor())
-        question = Question(text, [from_wire(value) for value in parameters], from_wire(as_of))
+        question = Question(text, [from_wire(value) for value in parameters], *map(from_wire, moments))
 
         def run() -> None:
             _answer(wire, lambda: _as_list(query.cursor.run(question)))
@@ -557,7 +555,7 @@ def _outcome(work: Callable[..., Any], *arguments: Any) -> list[Any]:
 
 
 def _as_list(told: Result) -> list[Any]:
-    return [told.columns, told.types, told.chunks, told.index]
+    return [told.columns, told.types, told.chunks, told.index, told.since, to_wire(told.since_time)]
 
 
 __all__ = ["DatabaseProcess", "serve"]

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from heapq import merge
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -89,6 +89,7 @@ class ChangeLog:
         self.total_bytes = 0  # the size of all frames recorded so far, including dropped ones
         self.replaced_bytes = 0  # the part of ``total_bytes`` that is due to old rows
         self.restarts = 0
+        self.restarted_at = 0  # the revision of the last snapshot that replaced the state
         # The numbers of the oldest retained frame and of the next frame. Frame numbers are never reused.
         self.first = self.end = 0
         self._tables = tables
@@ -155,7 +156,7 @@ class ChangeLog:
         if self._bytes > self._max_bytes:
             self._evict()
 
-    def record_reshaping(self, frames: Sequence[RevisionChanges], plugins: Sequence[str]) -> None:
+    def record_reshaping(self, frames: Sequence[RevisionChanges], plugins: Collection[str]) -> None:
         """Record the changes of a log entry that upgraded or retired ``plugins``.
 
         Their earlier changes can no longer be read, because the old rows do not fit the new tables.
@@ -180,7 +181,7 @@ class ChangeLog:
         self._pasts.clear()
         self._weighers.clear()
         self.reshaped_at.clear()
-        self.base = self.revision = revision
+        self.base = self.revision = self.restarted_at = revision
         self.now_ns = self._base_now_ns = now_ns
         self._stops = [(-1, stopped_ns)]
         self.restarts += 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import trio
 from tauraft.protocol.sql_values import unpack_rows
 from tauraft.server.sql.database import Database, Question, Result
 from tauraft.server.sql.history import HistoryFiles, seal_lines
+from tauraft.server.sql.reach import Reach
 from tauraft.server.sql.recorder import Recorder
 from tauraft.storage.file_system import RealFileSystem
 from tauraft_plugins.kv.fsm import KeyValue
@@ -33,6 +33,9 @@ class Desk:
         self.directory = directory
         self.max_bytes = max_bytes
         self.recorder = self.make()
+        self.horizon = (
+            self.replica.machine.revision
+        )  # the harness has activated its plugins before anything is recorded
 
     def make(self) -> Recorder:
         if self.directory is None:
@@ -47,9 +50,16 @@ class Desk:
         self.recorder = self.make()
         trio.run(self.recorder.open)
 
-    def ask(self, query: str, *parameters: Any, as_of: int | datetime | None = None) -> list[tuple[Any, ...]]:
-        told = trio.run(self.recorder.ask, Question(query, parameters, as_of), 30.0)
-        return rows(told)
+    def ask(self, query: str, *parameters: Any, **moments: Any) -> list[tuple[Any, ...]]:
+        question = Question(query, parameters, **{"horizon": self.horizon} | moments)
+        return rows(trio.run(self.recorder.ask, question, 30.0))
+
+    def reach(self) -> Reach:
+        return trio.run(self.recorder.reach)
+
+    @property
+    def has_gap(self) -> bool:
+        return self.reach().start > self.horizon
 
 
 def rows(told: Result) -> list[tuple[Any, ...]]:

@@ -12,7 +12,7 @@ import trio
 
 from tauraft.errors import Compacted, Refused
 from tauraft.limits import MIB
-from tauraft.server.sql import history, lines, recorder
+from tauraft.server.sql import backlog, history, lines, recorder
 from tauraft.server.sql.database import Database, Question
 from tauraft.server.sql.history import HistoryEnd, HistoryFiles
 from tauraft_primitives.kv.messages import Delete, DeleteRange, Put
@@ -75,8 +75,7 @@ def test_large_rows_and_their_history_are_loaded_for_sql_in_little_memory(desk: 
 
 
 def test_a_large_block_of_an_earlier_release_is_opened_in_little_memory(desk: Desk) -> None:
-    files = desk.recorder._files
-    assert files is not None
+    files = desk.recorder._writer.history
     files.append((b'1\t0\tview\t"k"\t\t"' + b"x" * 100_000 + b'"\n') * 100, HistoryEnd(1_000, 1_000))
     assert peak_bytes(files.open) < 4 * MIB
     assert files.stand == HistoryEnd(1_000, 1_000)
@@ -124,7 +123,8 @@ def test_deletions_are_recorded_even_if_their_rows_exceed_the_backlog_limit(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(desk, 5, VALUE)
-    monkeypatch.setattr(recorder, "MAX_BYTES", len(VALUE))
+    for name in ("BATCH_BYTES", "BEHIND_BYTES", "MAX_BYTES"):
+        monkeypatch.setattr(backlog, name, len(VALUE))
     session = desk.replica.open()
     for number in range(5):
         session.run(Delete(f"k/{number}"))
@@ -134,7 +134,7 @@ def test_deletions_are_recorded_even_if_their_rows_exceed_the_backlog_limit(
 def test_a_deletion_that_is_larger_than_the_history_leaves_a_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(recorder, "MAX_BYTES", 2 * len(VALUE))
+    monkeypatch.setattr(backlog, "MAX_BYTES", 2 * len(VALUE))
     with desk_at(tmp_path, max_bytes=4 * len(VALUE)) as desk:
         before = fill(desk, 5, VALUE)
         delete_all(desk)
@@ -145,10 +145,8 @@ def test_a_deletion_that_is_larger_than_the_history_leaves_a_gap(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [MemoryError(), OSError(28, "No space left on device"), ValueError("a bug")])
-@pytest.mark.parametrize(
-    ("owner", "name"), [(lines, "_json"), (history, "_head"), (HistoryFiles, "sync"), (recorder.Recorder, "shapes")]
-)
-def test_any_failure_to_record_leaves_a_gap_and_recording_resumes(
+@pytest.mark.parametrize(("owner", "name"), [(lines, "_json"), (backlog.Backlog, "shapes")])
+def test_a_failure_to_convert_changes_leaves_a_gap_and_recording_resumes(
     desk: Desk, caplog: pytest.LogCaptureFixture, owner: object, name: str, error: Exception
 ) -> None:
     session = desk.replica.open()
@@ -158,7 +156,6 @@ def test_any_failure_to_record_leaves_a_gap_and_recording_resumes(
         patch.setattr(owner, name, raising(error))
         trio.run(lambda: desk.recorder.flush(durable=True))
     assert "history has a gap" in caplog.text
-    desk.replica.advance(recorder.RESUME_NS / 1e9)
     trio.run(desk.recorder.flush)
     after = fill(desk, 1, b"after")
     fill(desk, 1, b"last")
@@ -168,12 +165,28 @@ def test_any_failure_to_record_leaves_a_gap_and_recording_resumes(
         desk.ask("SELECT value FROM kv", as_of=before)
 
 
+@pytest.mark.parametrize(("owner", "name"), [(history, "_head"), (HistoryFiles, "sync"), (history, "_columns_of")])
+def test_changes_wait_in_memory_while_the_files_fail(tmp_path: Path, owner: object, name: str) -> None:
+    with desk_at(tmp_path) as desk:
+        before = fill(desk, 1, b"before")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(owner, name, raising(OSError(28, "No space left on device")))
+            for _ in range(3):
+                fill(desk, 1, VALUE)
+                trio.run(lambda: desk.recorder.flush(durable=True))
+            assert desk.recorder.needs_replay
+            assert desk.ask("SELECT value FROM kv") == [(VALUE,)]
+        assert desk.ask("SELECT value FROM kv", as_of=before) == [(b"before",)]
+        desk.restart()
+        assert desk.ask("SELECT count(*) FROM history WHERE key = 'k/0'") == [(4,)]
+
+
 def test_a_lasting_failure_does_not_flood_the_log(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(lines, "_json", raising(MemoryError()))
     fill(desk, 20, b"v")
-    assert len(caplog.records) == 2
+    assert len(caplog.records) == 1
 
 
 def test_a_failure_to_open_the_history_does_not_stop_the_start(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,7 +31,7 @@ def test_as_of_needs_no_memory_for_the_changes_of_other_tables(tmp_path: Path) -
     with duckdb.connect(config={"threads": 1}) as other:
         other.sql(changes).write_parquet(str(tmp_path / "1.parquet"), row_group_size=2_048)
     with closing(Database(str(tmp_path), 40 << 20)) as made:
-        made.set_sealed([str(tmp_path / "1.parquet")])
+        made.set_history([("1.parquet", None)])
         made.add_changes(b"3\t0\tquiet\tk\told\tnew\n", 3, 3)
         made.set_views({"quiet": "SELECT value FROM {source} WHERE view = 'quiet'"}, {}, {"quiet": "acme"})
         assert rows(made.cursor().run(Question("FROM quiet", as_of=1))) == [("old",)]
@@ -44,7 +44,7 @@ def test_sealing_frees_the_memory_of_old_rows() -> None:
         for revision in range(1, 7):
             made.stage_changes(b"%d\t0\tkv\tlarge\t%s\t%s\n" % (revision, b"x" * 1_500_000, b"y" * 1_000_000))
             made.add_changes(b"%d\t0\tkv\tsmall\t\t1\n" % revision, revision, revision)
-            made.set_sealed([], sealed_up_to=revision)
+            made.set_history([], sealed_up_to=revision)
             sizes.append(rows(made.cursor().run(used))[0][0])
         assert rows(made.cursor().run(Question("SELECT sum(strlen(value)) FROM internal.state"))) == [(1_000_001,)]
     assert sizes[-1] - sizes[0] < 2_000_000, sizes

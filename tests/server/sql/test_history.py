@@ -56,7 +56,7 @@ def test_a_reopened_history_continues_at_its_last_position(disk: MemoryFileSyste
     assert stand == HistoryEnd(4, 12)
     again.append(line(5), HistoryEnd(5, 13))
     assert b"".join(again.live_lines()).count(b'\t"k"\t') == 4
-    assert again.oldest() == (0, 0)
+    assert again.reach().start == 0
 
 
 def test_synced_history_survives_a_power_cut(disk: MemoryFileSystem) -> None:
@@ -126,7 +126,7 @@ def test_full_files_are_sealed_and_the_oldest_are_deleted(disk: MemoryFileSystem
     parts = history.parts()
     assert sum(part.size_bytes for part in parts) <= 5 * 64 << 10
     assert [part.is_sealed for part in parts] == [True] * (len(parts) - 1) + [False]
-    assert history.oldest() == (parts[0].start, None)
+    assert history.reach().start == history.reach().dropped == parts[0].start
     assert parts[0].start > 0
 
 
@@ -135,7 +135,7 @@ def test_the_oldest_revision_moves_to_the_end_of_a_gap(disk: MemoryFileSystem) -
     history.append(line(1), HistoryEnd(1, 10))
     history.begin(HistoryEnd(5, 20), continues=False)
     history.begin(HistoryEnd(5, 20), continues=True)
-    assert history.oldest()[0] == 5
+    assert history.reach().start == 5
     assert len(history.parts()) == 3
 
 

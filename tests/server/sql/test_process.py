@@ -269,8 +269,8 @@ def test_history_is_read_whatever_its_directory_is_called(tmp_path: Path) -> Non
         seal_lines(str(tmp_path / "lines"), str(tmp_path / name / "1.parquet"))
     for revision, name in enumerate(names[:-1]):
         with closing(DatabaseProcess(str(tmp_path / name), MEMORY_BYTES)) as database:
-            database.set_sealed([str(tmp_path / name / "1.parquet")])
-            assert ask(database, "SELECT revision, key FROM history") == [(revision, "k")]
+            database.set_history([("1.parquet", None)])
+            assert ask(database, "SELECT revision, key FROM partial_history") == [(revision, "k")]
 
 
 @pytest.mark.slow
@@ -288,8 +288,8 @@ def test_a_query_reads_the_history_directory_and_nothing_beyond_it(tmp_path: Pat
     ways_out = ["..", "/..", "./..", "../history/..", f"../{target}2", f"../../{target}"]
     starts = [".", "../history", f"{data}/history", f"{data}/{target}", "/proc/self/cwd"]
     with closing(DatabaseProcess(str(data / "history"), MEMORY_BYTES)) as database:
-        database.set_sealed([str(data / "history/1.parquet")])
-        assert ask(database, "SELECT revision FROM history") == [(7,)]
+        database.set_history([("1.parquet", None)])
+        assert ask(database, "SELECT revision FROM partial_history") == [(7,)]
         paths = [f"{start}/{way}/identity" for start in starts for way in ways_out]
         for path in ("../identity", "./../*", f"{data}/identity", f"{data}/{target}2/identity", *paths):
             with pytest.raises(Refused, match="Permission"):

@@ -15,7 +15,7 @@ import trio
 from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.protocol.system import Activate, Resume, Retire
-from tauraft.server.sql import lines as text, recorder as sql
+from tauraft.server.sql import backlog, lines as text, recorder as sql
 from tauraft.server.sql.database import Question
 from tauraft.server.sql.history import HistoryFiles
 from tauraft.server.state_machine.batch import Item
@@ -160,30 +160,28 @@ def test_as_of_a_time_uses_the_last_revision_up_to_that_time(on_disk: Desk) -> N
         on_disk.ask("SELECT 1", as_of=WALL_START - timedelta(seconds=1))
 
 
-def test_in_memory_history_begins_with_the_first_query() -> None:
+def test_in_memory_history_has_the_changes_from_before_the_first_query() -> None:
     with desk_at(None) as desk:
         session = desk.replica.open()
-        session.run(Put("a", b"1"))
-        assert not desk.recorder.is_recording
-        assert desk.ask("SELECT count(*) FROM history") == [(0,)]
-        asked = desk.replica.machine.revision
+        first = session.run(Put("a", b"1")).value
         session.run(Put("a", b"2"))
-        assert desk.ask("SELECT value FROM kv", as_of=asked) == [(b"1",)]
-        with pytest.raises(Compacted) as caught:
-            desk.ask("SELECT 1", as_of=asked - 1)
-        assert caught.value.oldest == asked
+        assert not desk.recorder.backlog.is_recording
+        assert desk.ask("SELECT value FROM kv", as_of=first) == [(b"1",)]
+        session.run(Put("a", b"3"))
+        assert desk.ask("SELECT count(*) FROM history WHERE key = 'a'", since=first - 1) == [(3,)]
 
 
 @pytest.mark.slow
 def test_in_memory_history_stays_bounded() -> None:
     with desk_at(None) as desk:
-        desk.recorder._memory_bytes = 2_000
+        desk.recorder._writer.history._max_bytes = 4_000
         session = desk.replica.open()
         for number in range(50):
             session.run(Put("k", b"%d" % number))
             assert desk.ask("SELECT value FROM kv WHERE key = 'k'") == [(b"%d" % number,)]
-        (kept,) = desk.ask("SELECT count(*) FROM history")
+        (kept,) = desk.ask("SELECT count(*) FROM history", since=desk.reach().dropped)
         assert 0 < kept[0] < 40
+        assert desk.ask("SELECT count(*) FROM partial_history") == [kept]
         with pytest.raises(Compacted):
             desk.ask("SELECT 1", as_of=5)
 
@@ -195,7 +193,7 @@ def test_a_restart_goes_on_without_a_gap(on_disk: Desk) -> None:
     on_disk.restart()
     session.run(Put("k", b"2"))
     assert on_disk.ask("SELECT value FROM kv", as_of=first) == [(b"1",)]
-    assert on_disk.recorder.gaps == 0
+    assert not on_disk.has_gap
 
 
 def test_entries_applied_again_are_recorded_once(tmp_path: Path) -> None:
@@ -214,7 +212,7 @@ def test_entries_applied_again_are_recorded_once(tmp_path: Path) -> None:
         desk.replica.open().run(Put("k", b"last"))
         found = desk.ask("SELECT count(*), count(DISTINCT revision) FROM history WHERE view = 'tauraft_kv_kv'")
         assert found == [(21, 21)]
-        assert desk.recorder.gaps == 0
+        assert not desk.has_gap
 
 
 @pytest.mark.parametrize("block", [1, 4_096])
@@ -245,7 +243,7 @@ def test_an_entry_of_which_a_crash_left_a_part_is_completed(
             "SELECT value ->> 'value', count(*) FROM history WHERE view = 'tauraft_kv_kv' GROUP BY 1 ORDER BY 1"
         )
         assert found == [("0", 1), ("1", 1), ("2", 1)]
-        assert desk.recorder.gaps == 0
+        assert not desk.has_gap
 
 
 def test_changes_missed_while_the_recorder_was_closed_leave_a_gap(on_disk: Desk) -> None:
@@ -257,7 +255,8 @@ def test_changes_missed_while_the_recorder_was_closed_leave_a_gap(on_disk: Desk)
     on_disk.recorder = on_disk.make()
     trio.run(on_disk.recorder.open)
     session.run(Put("k", b"3"))
-    assert on_disk.ask("SELECT revision FROM history WHERE view = 'tauraft_kv_kv' ORDER BY 1") == [(old,), (lost + 1,)]
+    changes = "SELECT revision FROM partial_history WHERE view = 'tauraft_kv_kv' ORDER BY 1"
+    assert on_disk.ask(changes) == [(old,), (lost + 1,)]
     assert on_disk.ask("SELECT value FROM kv", as_of=lost) == [(b"2",)]
     with pytest.raises(Compacted) as caught:
         on_disk.ask("SELECT 1", as_of=old)
@@ -321,47 +320,51 @@ def test_a_revision_of_several_frames_is_recorded_whole_and_once(
 def test_a_recorder_that_falls_behind_leaves_a_gap_and_bounds_its_backlog(
     on_disk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql, "MAX_CHANGES", 50)
+    for name, changes in {"BATCH_CHANGES": 10, "BEHIND_CHANGES": 20, "MAX_CHANGES": 50}.items():
+        monkeypatch.setattr(backlog, name, changes)
     session = on_disk.replica.open()
     session.run(Put("k", b"before"))
     assert on_disk.ask("SELECT value FROM kv") == [(b"before",)]
-    for number in range(60):  # the recorder's worker does not run between these commands
+    for number in range(80):  # the recorder's worker does not run between these commands
         session.run(Put("k", b"%d" % number))
-    assert on_disk.recorder.gaps >= 1
-    assert on_disk.recorder._changes <= 50
-    assert on_disk.ask("SELECT value FROM kv") == [(b"59",)]
+    assert sum(batch.changes for batch in on_disk.recorder.backlog.batches) <= 60
+    assert on_disk.has_gap
+    assert on_disk.ask("SELECT value FROM kv") == [(b"79",)]
     with pytest.raises(Compacted):
         on_disk.ask("SELECT 1", as_of=3)
 
 
 def test_a_backlog_over_the_byte_limit_leaves_a_gap(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sql, "MAX_BYTES", 100_000)
+    for name, size in {"BATCH_BYTES": 10_000, "BEHIND_BYTES": 50_000, "MAX_BYTES": 100_000}.items():
+        monkeypatch.setattr(backlog, name, size)
     session = on_disk.replica.open()
     for _ in range(5):
         session.run(Put("k", b"x" * 30_000))
-    assert on_disk.recorder.gaps >= 1
+    assert on_disk.has_gap
 
 
 def test_rows_that_are_being_written_count_towards_the_nodes_memory(
     on_disk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql, "MIN_BUDGET_BYTES", 0)
+    for name, size in {"BATCH_BYTES": 10_000, "BEHIND_BYTES": 50_000, "MIN_BUDGET_BYTES": 0}.items():
+        monkeypatch.setattr(backlog, name, size)
     recorder, session = on_disk.recorder, on_disk.replica.open()
-    recorder.budget_bytes = lambda: 100_000
+    recorder.backlog.budget_bytes = lambda: 100_000
     run = recorder._run
 
     async def run_while_more_arrives(work: Any) -> Any:
-        session.run(Put("during", bytes(60_000)))
+        monkeypatch.setattr(recorder, "_run", run)
+        for key in "de":
+            session.run(Put(key, bytes(60_000)))
         return await run(work)
 
     for key in "ab":
         session.run(Put(key, bytes(60_000)))
-        trio.run(recorder.flush)
-    assert recorder.gaps == 0
+    assert not on_disk.has_gap
     session.run(Put("c", bytes(60_000)))
     monkeypatch.setattr(recorder, "_run", run_while_more_arrives)
     trio.run(recorder.flush)
-    assert recorder.gaps == 1
+    assert on_disk.has_gap
 
 
 def test_an_upgrade_adds_its_columns(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -371,6 +374,7 @@ def test_an_upgrade_adds_its_columns(tmp_path: Path, caplog: pytest.LogCaptureFi
         replica.system(Activate(name, version, digests[name, version]))
     with desk_at(tmp_path, replica=replica) as desk:
         session = desk.replica.open()
+        first = desk.replica.machine.revision
         session.run(Stock("bolts", 3))
         before = desk.replica.machine.revision
         assert desk.ask("SELECT key, value FROM acme_store_items") == [("bolts", 3)]
@@ -383,7 +387,7 @@ def test_an_upgrade_adds_its_columns(tmp_path: Path, caplog: pytest.LogCaptureFi
         assert desk.ask("SELECT name FROM stock ORDER BY 1") == [("bolts",), ("nuts",)]
         assert desk.ask("SELECT count(*) FROM kv") == [(0,)]
         assert "broken" in caplog.text
-        assert desk.ask("SELECT value FROM history WHERE view = 'acme_store_items' AND revision <= ?", before) == [
+        assert desk.ask("SELECT value FROM history WHERE view = 'acme_store_items' ", as_of=before, since=first) == [
             ("3",)
         ]
 
@@ -401,13 +405,15 @@ def activate(replica: Harness, *version: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["upgraded", "retired and resumed"])
-def test_an_upgrade_cuts_off_the_history_of_only_the_upgraded_plugin(how: str, tmp_path: Path) -> None:
-    with desk_at(tmp_path, replica=with_store_v1()) as desk:
+@pytest.mark.parametrize("has_files", [True, False])
+def test_an_upgrade_cuts_off_the_past_of_only_the_tables_that_it_replaces(how, has_files, tmp_path) -> None:
+    with desk_at(tmp_path if has_files else None, replica=with_store_v1()) as desk:
         replica, session = desk.replica, desk.replica.open()
         session.run(Put("k", b"old"))
         session.run(Stock("bolts", 3))
         before = replica.machine.revision
-        desk.ask("SELECT 1")
+        if has_files:
+            desk.ask("SELECT 1")
         if how != "upgraded":
             replica.system(Retire("acme.store"))
             replica.system(Resume("acme.store"))
@@ -418,20 +424,34 @@ def test_an_upgrade_cuts_off_the_history_of_only_the_upgraded_plugin(how: str, t
         for _ in range(2):
             assert desk.ask("SELECT value FROM kv", as_of=before) == [(b"old",)]
             assert desk.ask("SELECT name FROM stock", as_of=after) == [("bolts",)] * (how == "upgraded")
-            assert all(not view.startswith("#") for (view,) in desk.ask("SELECT view FROM history"))
-            for query in ("FROM acme_store_items", "SELECT count(*) FROM stock", "FROM stock WHERE name = 'x' LIMIT 1"):
+            assert all(not view.startswith("#") for (view,) in desk.ask("SELECT view FROM partial_history"))
+            replaced = desk.ask("SELECT view, value FROM partial_history WHERE key IS NULL")
+            assert replaced == [("acme_store_shelves" if how == "upgraded" else "acme_store_items", None)]
+            queries = ["SELECT count(*) FROM stock", "FROM stock WHERE name = 'x' LIMIT 1"]
+            if how == "upgraded":
+                assert desk.ask("FROM acme_store_items", as_of=before) == [("bolts", 3)]
+            else:
+                queries.append("FROM acme_store_items")
+            for query in queries:
                 with pytest.raises(Compacted, match=r"acme\.store was upgraded") as caught:
                     desk.ask(query, as_of=before)
                 assert before < caught.value.oldest <= after
-            desk.restart()
+            if has_files:
+                desk.restart()
 
 
-def test_below_level_3_an_upgrade_is_a_gap_that_earlier_releases_understand(tmp_path: Path) -> None:
-    with desk_at(tmp_path, replica=with_store_v1(level=2)) as desk:
+def test_below_level_8_the_files_have_only_what_the_previous_release_reads(tmp_path: Path) -> None:
+    with desk_at(tmp_path, replica=with_store_v1(level=7)) as desk:
+        desk.replica.open().run(Stock("bolts", 3))
         before = desk.replica.open().run(Put("k", b"old")).value
         activate(desk.replica, "acme.store", 2)
+        assert desk.ask("SELECT value FROM kv", as_of=before) == [(b"old",)]
         with pytest.raises(Compacted):
-            desk.ask("SELECT 1", as_of=before)
+            desk.ask("FROM acme_store_items", as_of=before)
+    (live,) = tmp_path.glob("*.tsv")
+    lines = [line.split(b"\t") for line in live.read_bytes().splitlines()]
+    assert {len(fields) for fields in lines} == {6}
+    assert all(fields[3] for fields in lines)
 
 
 def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
@@ -442,7 +462,7 @@ def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
             if number % 10 == 0:  # a larger batch would make one file exceed the size limit of the whole history
                 trio.run(desk.recorder.flush)
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 3 << 16
-        (first, last) = desk.ask("SELECT min(revision), max(revision) FROM history WHERE view = 'tauraft_kv_kv'")[0]
+        (first, last) = desk.ask("SELECT min(revision), max(revision) FROM history", since=desk.reach().dropped)[0]
         assert 5 < first < last == desk.replica.machine.revision
         assert len(desk.ask("SELECT value FROM kv", as_of=last - 5)) == 1
         with pytest.raises(Compacted):
@@ -452,7 +472,7 @@ def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
 def test_changes_in_sealed_files_appear_once_in_history(tmp_path: Path) -> None:
     """This must hold both while the query database stays open and after it is reloaded."""
     with desk_at(tmp_path, max_bytes=8 << 20) as desk:
-        desk.recorder._files._file_bytes = 4_000  # type: ignore[union-attr]
+        desk.recorder._writer.history._file_bytes = 4_000
         session = desk.replica.open()
         for number in range(1, 101):
             session.run(Put("k", b"%d" % number))

@@ -6,7 +6,7 @@ import errno
 import itertools
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,8 +16,8 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.errors import Unavailable
-from tauraft.server.sql import history, lines, recorder
+from tauraft.errors import Compacted, Unavailable
+from tauraft.server.sql import history, lines, recorder, writer
 from tauraft_primitives.kv.messages import Put
 from tests.server.sql.recorded_machine import desk_at
 
@@ -72,7 +72,7 @@ def test_a_shortage_at_any_step_of_sealing_loses_and_repeats_no_change(tmp_path:
 
 
 @pytest.mark.parametrize("during", ["start", "sealing", "loading"])
-def test_a_query_is_unavailable_during_a_shortage_and_sees_all_history_afterwards(tmp_path: Path, during: str) -> None:
+def test_a_query_misses_nothing_during_a_shortage_and_sees_all_history_afterwards(tmp_path: Path, during: str) -> None:
     with desk_at(tmp_path) as desk:
         session = desk.replica.open()
         first = session.run(Put("a", VALUE)).value
@@ -81,8 +81,8 @@ def test_a_query_is_unavailable_during_a_shortage_and_sees_all_history_afterward
             if during == "start":
                 desk.restart()
             session.run(Put("b", VALUE if during == "sealing" else b""))
-            with pytest.raises(Unavailable, match="Too many open files"):
-                desk.ask("FROM history")
+            with suppress(Compacted, Unavailable):
+                assert desk.ask("SELECT count(*) FROM history WHERE view = 'tauraft_kv_kv'") == [(2,)]
         assert desk.ask("SELECT key FROM kv", as_of=first) == [("a",)]
 
 
@@ -95,7 +95,7 @@ def test_postponed_changes_are_written_without_a_further_command(
             with shortage(tmp_path):
                 await desk.recorder.flush()
                 await trio.sleep(5)
-            await trio.sleep(5)
+            await trio.sleep(2 * recorder.REOPEN_S)
             tasks.cancel_scope.cancel()
 
     with desk_at(tmp_path) as desk:
@@ -106,11 +106,11 @@ def test_postponed_changes_are_written_without_a_further_command(
 
 
 def test_a_lasting_shortage_does_not_let_the_pending_changes_grow(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recorder, "MAX_BYTES", 5 * len(VALUE))
+    monkeypatch.setattr(writer, "SPARE_BYTES", 5 * len(VALUE))
     with desk_at(tmp_path) as desk, shortage(tmp_path):
         for key in "abcdefgh":
             desk.replica.open().run(Put(key, VALUE))
             trio.run(desk.recorder.flush)
-    assert "faster than they could be recorded" in caplog.text
+        assert sum(map(len, desk.recorder._writer.history.live_lines())) <= writer.SPARE_BYTES

@@ -61,11 +61,11 @@ def test_the_sql_process_returns_encoded_changes_and_shows_their_replacements():
     try:
         database.load_changes(b'1\t2\tview\t{"#encoded":"AQ=="}\t\t3\n')
         assert [list(one) for one in database.next_encoded({"view": "a.b"})] == [
-            [1, 2, "view", '{"#encoded":"AQ=="}', None, "3"]
+            [1, 2, "view", '{"#encoded":"AQ=="}', None, "3", None, None]
         ]
         assert not database.next_encoded({"view": "a.b"})
         database.load_decoded(b"1\t2\tview\t1\t\t3\n")
-        database.set_sealed([])
+        database.set_history([])
         assert not database.next_encoded({"view": "a.b"})
     finally:
         database.close()

@@ -72,8 +72,8 @@ class Activation:
         self.upgrade_work: dict[tuple[str, int], UpgradeWork] = {}  # by plugin and version; not replicated
         # Called with the tables that an upgrade has dropped, so that their rows can be freed gradually.
         self.on_dropped: Callable[[list[Table[Any, Any]]], object] = lambda tables: None
-        # The plugins that this entry upgraded or retired, whose older rows no longer fit their tables.
-        self.reshaped: list[str] = []
+        # The plugins that this entry upgraded or retired, with the tables that they had before it.
+        self.reshaped: dict[str, list[Table[Any, Any]]] = {}
 
     @property
     def between_portions_ns(self) -> int:
@@ -187,7 +187,7 @@ class Activation:
         self._system.schemas.pop(name, None)
         runner.finish_scope(first)
         if old is not None:
-            self.reshaped.append(name)
+            self.reshaped.setdefault(name, before)
             runner.rebase_quota()
             why = worded(
                 "the plugin was upgraded to version {version}, which does not have this command",

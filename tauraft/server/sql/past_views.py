@@ -1,0 +1,170 @@
+"""Shows a query the past that it asks for, or raises ``Compacted`` if a change that it needs is missing (SAFETY 130).
+
+``as_of`` computes a past state by undoing the later changes, in temporary views that shadow the regular ones.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from tauraft.errors import Compacted, Refused
+from tauraft.server.sql.columns import identifier, literal
+from tauraft.server.sql.history import RESHAPED
+from tauraft.server.sql.json_text import searchable
+
+if TYPE_CHECKING:
+    import duckdb
+
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_NO_HISTORY: Final = "tauraft_history_not_checked"  # no table has this name
+_CHANGES: Final = f"""
+    SELECT revision, make_timestamptz("at") AS "at", view,
+        CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE nullif(key, '') END AS key,
+        {searchable("new")} AS value, command, CAST(sender AS JSON) AS sender
+"""
+# A cursor sets these variables, which reach ``history`` also where a plugin's view reads it.
+HISTORY_VIEWS: Final = {
+    "history": f"""{_CHANGES} FROM query_table(coalesce(getvariable('tauraft_source'), 'internal.changes'))
+        WHERE revision > coalesce(getvariable('tauraft_since'), 0) AND view <> '{RESHAPED}'""",
+    "partial_history": f"{_CHANGES} FROM internal.changes WHERE view <> '{RESHAPED}'",
+}
+_NO_PAST_TIMERS: Final = "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line)"
+_RESHAPED_ERROR: Final = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
+
+
+class PastViews:
+    """Prepares one cursor for one query."""
+
+    def __init__(self, cursor: duckdb.DuckDBPyConnection) -> None:
+        self._cursor = cursor
+        self._as_of: int | None = None
+        self._needed: int | None = None  # the query needs every change after this revision
+
+    def show_state(
+        self, as_of: int | datetime, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
+    ) -> None:
+        """Make the cursor see the state at ``as_of``. The other arguments are those of ``Database.set_views``."""
+        cursor = self._cursor
+        at = self._as_of = self._needed = self._revision_of(as_of, "as_of", "as_of is too old")
+        upgrades = cursor.execute(
+            f"SELECT key, revision, coalesce(old, '') FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at}"
+        ).fetchall()
+        cursor.execute(_past_macro(at))  # parsed once for all views
+        for view, select in views.items():
+            plugin = owners[view]
+            reshaped = [revision for name, revision, kept in upgrades if name == plugin and view not in kept.split()]
+            source = _unreadable(plugin, max(reshaped)) if reshaped else f"tauraft_past({literal(view)})"
+            cursor.execute(create_view(view, select.format(source=source), temporary=True))
+        for name, select in HISTORY_VIEWS.items():
+            cursor.execute(create_view(name, f"{select} AND revision <= {at}", temporary=True))
+        for name, select in short_names.items():
+            cursor.execute(create_view(name, select.replace("FROM internal.timers", _NO_PAST_TIMERS), temporary=True))
+
+    def hide_history(self) -> None:
+        """Make a query that reads ``history`` fail when it is bound, until ``show_history`` has been called."""
+        self._cursor.execute(f"SET VARIABLE tauraft_source = '{_NO_HISTORY}'")
+
+    def show_history(self, since: int | datetime | None, horizon: int | None) -> tuple[int, datetime | None]:
+        """Make ``history`` begin after ``since``, or else after ``horizon``. Return that revision, and its time."""
+        remedy = ". Pass that revision or a later time as since, or query partial_history"
+        start = horizon if since is None else since
+        if start is None:
+            raise self._compacted("the cluster's horizon is not known", remedy)
+        revision = self._revision_of(start, "since", "history lacks changes that the query may need", remedy)
+        if since is None and self._as_of is not None and self._as_of < revision:
+            raise self._compacted("as_of is too old for history", "", revision)
+        self._needed = min(revision, revision if self._as_of is None else self._as_of)
+        self._cursor.execute(f"RESET VARIABLE tauraft_source; SET VARIABLE tauraft_since = {revision}")
+        return revision, since if isinstance(since, datetime) else _time_of(self._first_us_after(revision))
+
+    def check(self) -> int:
+        """Return the log index of the state. Call this in the query's transaction, because retention does not wait."""
+        index, oldest = one_row(self._cursor, 'SELECT "index", oldest FROM internal.stand')
+        if self._needed is not None and self._needed < oldest:
+            raise self._compacted("the oldest history was dropped while the query began", "")
+        return int(index)
+
+    def _revision_of(self, moment: int | datetime, name: str, problem: str, remedy: str = "") -> int:
+        latest, oldest, first, first_us = one_row(
+            self._cursor, "SELECT revision, oldest, first_revision, first_at FROM internal.stand"
+        )
+        if isinstance(moment, datetime):
+            us = (moment - EPOCH) // timedelta(microseconds=1)
+            (found,) = one_row(
+                self._cursor,
+                f'SELECT max(revision) FROM internal.changes WHERE revision BETWEEN {oldest} AND {latest} AND "at" <= {us}',
+            )
+            if found is None and (oldest == 0 or (first is not None and first >= oldest and first_us <= us)):
+                found = oldest
+        elif moment > latest:
+            raise Refused("not-reached", f"{name} revision {moment} is in the future; the latest revision is {latest}")
+        else:
+            found = moment
+        if found is None or found < oldest:
+            raise self._compacted(problem, remedy)
+        return int(found)
+
+    def _first_us_after(self, revision: int) -> int | None:
+        query = f'SELECT arg_min("at", revision) FROM internal.changes WHERE revision > {revision}'
+        found: int | None = one_row(self._cursor, query)[0]
+        return found
+
+    def _compacted(self, problem: str, remedy: str, oldest: int | None = None) -> Compacted:
+        own, first, first_us = one_row(self._cursor, "SELECT oldest, first_revision, first_at FROM internal.stand")
+        oldest = own if oldest is None else oldest
+        known = [self._first_us_after(oldest), first_us if first is not None and first >= oldest else None]
+        us = min(filter(None, known), default=None)
+        time = f" ({moment.isoformat()})" if (moment := _time_of(us)) else ""
+        text = f"{problem}: complete history only reaches back to revision {oldest}{time}{remedy}"
+        return Compacted(text, oldest=oldest, oldest_us=us)
+
+
+def reads_history(error: Exception) -> bool:
+    """Return whether a query has failed only because ``show_history`` was not called."""
+    return _NO_HISTORY in str(error).partition("\n")[0]
+
+
+def refusal_in(error: Exception) -> Compacted | None:
+    """Return the refusal that a table of a reshaped plugin has raised inside DuckDB, if that is what ``error`` is."""
+    found = _RESHAPED_ERROR.search(str(error))
+    return found and Compacted(found[0], oldest=int(found[1]))
+
+
+def create_view(name: str, select: str, *, temporary: bool = False) -> str:
+    return f"CREATE OR REPLACE {'TEMP ' if temporary else ''}VIEW {identifier(name)} AS {select}"
+
+
+def one_row(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
+    found = cursor.execute(query).fetchone()
+    assert found is not None
+    row: tuple[Any, ...] = found
+    return row
+
+
+def _time_of(us: int | None) -> datetime | None:
+    return None if us is None else EPOCH + timedelta(microseconds=us)
+
+
+def _past_macro(revision: int) -> str:
+    """Return the SQL that defines ``tauraft_past(name)`` as the rows that one view had at ``revision``.
+
+    Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
+    """
+    later = f"FROM internal.changes WHERE view = wanted AND revision > {revision} GROUP BY key"
+    unchanged = (
+        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
+    )
+    undone = f"SELECT wanted, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
+    return f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE ({unchanged} UNION ALL {undone})"
+
+
+def _unreadable(plugin: str, revision: int) -> str:
+    """Return an SQL row source that raises an error when it is read.
+
+    It stands in for a plugin's unavailable history, so that only queries on that plugin's tables fail.
+    """
+    why = f"the plugin {plugin} was upgraded or retired at revision {revision}; this table cannot be read as of an earlier one"
+    return f"(SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text))"

@@ -1,0 +1,61 @@
+"""Describes which changes a member has, and computes the cluster's horizon from such reports (SAFETY 131)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+
+class Reach(NamedTuple):
+    """What one member has of the history. Members send it to each other as a list."""
+
+    # The member has every change after the first revision of a pair, up to the second. The newest pair comes first.
+    ranges: Sequence[Sequence[int]]
+    budget_bytes: int = 0
+    size_bytes: int = 0
+    dropped: int = 0  # retention has dropped the changes up to this revision
+    horizon: int = 0  # the latest horizon that the member knows to have been computed from all reports
+    has_files: bool = False
+    has_failed: bool = False  # its files cannot be written, and ``ranges`` leaves them out
+    is_leaving: bool = False
+
+    @property
+    def start(self) -> int:
+        """The member has every change after this revision."""
+        return self.ranges[0][0]
+
+    @property
+    def end(self) -> int:
+        return self.ranges[0][1]
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether the member lacks changes that it would store."""
+        return self.has_files and self.start > max(self.dropped, self.horizon)
+
+    @property
+    def certain_horizon(self) -> int | None:
+        """The cluster's horizon, if no other member can have moved it. Then nobody needs to be asked."""
+        is_complete = self.start <= self.horizon and not self.dropped
+        return self.horizon if is_complete and self.size_bytes < self.budget_bytes // 2 else None
+
+    def has(self, revision: int) -> bool:
+        return any(start < revision <= end for start, end in self.ranges)
+
+
+def joint_start(reaches: Sequence[Reach], revision: int) -> int:
+    """Return the revision after which these members together have every change up to ``revision``."""
+    for start, end in sorted((pair for one in reaches for pair in one.ranges), key=lambda pair: -pair[1]):
+        if end >= revision:
+            revision = min(revision, start)
+    return revision
+
+
+def horizon_of(own: Reach, others: Sequence[Reach], *, are_all: bool) -> tuple[int, bool]:
+    """Return the cluster's horizon, and whether it may be stored. ``are_all`` says that no member was silent."""
+    reaches = [own, *others]
+    _, dropped = max((one.budget_bytes, one.dropped) for one in reaches)
+    stored, missing = max(one.horizon for one in reaches), joint_start(reaches, own.end)
+    if are_all and all(one.end >= missing and not one.has_failed for one in reaches):
+        return max(dropped, stored, missing), True
+    return max(dropped, stored), stored >= dropped

@@ -1,0 +1,47 @@
+"""Tests that applying waits for a history that is behind, but not for one that hangs (SAFETY 132)."""
+
+import time
+
+import pytest
+import trio
+import trio.testing
+
+import tauraft
+from tauraft.server.sql import backlog, brake
+from tauraft.server.sql.writer import HistoryWriter
+
+
+@pytest.mark.slow
+def test_a_writer_that_outruns_the_history_is_slowed_and_loses_nothing(tmp_path, monkeypatch):
+    def write_slowly(writer, batch):
+        time.sleep(0.05)
+        write(writer, batch)
+
+    write = HistoryWriter.write
+    monkeypatch.setattr(HistoryWriter, "write", write_slowly)
+    for name, size in {"BATCH_BYTES": 1_000, "BEHIND_BYTES": 4_000, "MAX_BYTES": 8_000}.items():
+        monkeypatch.setattr(backlog, name, size)
+    monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
+    with tauraft.Cluster("/raft/shop", data_dir=tmp_path / "data", preset="local", expect=1, timeout=60) as cluster:
+        written = [(cluster.kv.put("file", bytes(1_000)),) for _ in range(40)]
+        assert list(cluster.sql("SELECT revision FROM history WHERE key = 'file' ORDER BY 1")) == written
+
+
+def test_a_history_that_hangs_holds_applying_only_for_a_few_seconds():
+    async def story():
+        held = []
+        one = brake.Brake()
+        one.on_change = lambda is_engaged: held.append((is_engaged, trio.current_time()))
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(one.run)
+            for _ in range(2):
+                for _ in range(600):
+                    await trio.sleep(0.1)
+                    one.engage()
+                one.note_written(is_behind=True)
+            tasks.cancel_scope.cancel()
+        return held
+
+    held = trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert [is_engaged for is_engaged, _ in held] == [True, False] * 2 * brake.MAX_VAIN_WAITS
+    assert all(end - start <= 1.001 for (_, start), (_, end) in zip(held[::2], held[1::2], strict=True))
