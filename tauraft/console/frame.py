@@ -51,6 +51,7 @@ _OUTSIDE: Final = Markup("""<!doctype html>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{namespace}</title>
+<link rel="icon" href="{root}files/icon.svg?{files}">
 <link rel="stylesheet" href="{root}files/console.css?{files}">
 <main><h1>{namespace}</h1><div id="page">{body}</div></main>
 </html>
@@ -141,10 +142,18 @@ def framed(
 
 def pulse(version: str, visitor: Visitor, status: Status | None) -> Markup:
     """Render the answer to an open page's poll: the parts of the header that change, and why the node may be behind."""
-    trouble = "This node knows of no leader." if status is None or status.leader is None else ""
     return Markup('<body data-version="{}" data-trouble="{}">{}{}</body>').format(
-        version, trouble, _leader(status), _who(visitor)
+        version, _why_behind(status), _leader(status), _who(visitor)
     )
+
+
+def _why_behind(status: Status | None) -> str:
+    if status is None or status.leader is None:
+        return "This node knows of no leader."
+    own = next((member for member in status.members if member.peer_id == status.peer_id), None)
+    if own is None:
+        return "This node is not a member of the cluster."
+    return "" if own.is_ready else f"This node's health is {own.health}."
 
 
 def _leader(status: Status | None) -> Markup:

@@ -8,7 +8,8 @@
 function update(page, fresh) {
   const all = selector => [...page.querySelectorAll(selector)], isRemoved = node => !survives(node, page, fresh);
   const focused = document.activeElement, selection = getSelection();
-  const pointedAt = all(":is(a, form, summary, tr:has(form)):hover");
+  const isPhone = matchMedia("(hover: none) and (pointer: coarse)").matches; // there, `:hover` stays on the last tap
+  const pointedAt = isPhone ? [] : all(":is(a, form, summary, tr:has(form)):hover");
   if (page.matches(":active")) return "you are pressing something";
   if (!selection.isCollapsed && selection.containsNode(page, true)) return "you have selected text";
   if (all("input, textarea").some(field => field.value !== field.defaultValue && isRemoved(field)))

@@ -336,6 +336,7 @@ def test_a_page_survives_a_leader_kill_and_reports_when_its_own_node_dies(browse
     with tauraft.Client(NAMESPACE, data_dir=directory) as client, client.lock("after the leader"):
         page.get_by_role("link", name="after the leader").wait_for()
         reader, then = Visitor(here, client), str(time.time())
+        page.locator("#stale:empty").wait_for(state="attached")
         assert "leads" in page.locator("#stand").inner_text()
     nodes.kill(other)
     page.locator("#stand").get_by_text("no leader").wait_for()

@@ -6,12 +6,13 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 
 import tauraft
-from tests.http.console.browsers import IN_CHROMIUM, Busy, being_written_to, go, opened, wait_for_updates
+from tests.http.console.browsers import IN_CHROMIUM, PHONE, Busy, being_written_to, go, opened, wait_for_updates
 from tests.http.nodes import NAMESPACE, Nodes
 
 if TYPE_CHECKING:
@@ -176,6 +177,16 @@ def test_a_tap_just_after_the_rows_have_moved_must_be_confirmed(browser: Browser
     page.context.close()
 
 
+def test_a_row_that_was_tapped_on_a_phone_does_not_stop_updates(browser: Browser, busy: Busy) -> None:
+    bury(busy, "phone", 2)
+    page = opened(browser, busy.address, busy.cluster, has_touch=True, is_mobile=True, viewport=PHONE)
+    go(page, busy.address, "queues?name=phone")
+    page.get_by_role("row", name="item-1").get_by_text("it failed").tap()
+    retry_elsewhere(page, "item-1")
+    retry_button(page, "item-1").wait_for(state="detached")
+    page.context.close()
+
+
 def test_a_wide_table_stays_scrolled(page: Page, busy: Busy) -> None:
     busy.cluster.lock("wide-1").acquire()
     page.set_viewport_size({"width": 760, "height": 800})
@@ -258,6 +269,18 @@ def test_a_page_whose_own_request_hangs_says_so_and_names_no_leader(page: Page, 
     held[0].continue_()
     wait_for_no_notice(page)
     page.locator("header").get_by_text("leads").wait_for()
+
+
+def test_a_node_that_has_a_leader_but_is_behind_says_so(
+    page: Page, busy: Busy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    go(page, busy.address, "kv")
+    status = busy.cluster.status()
+    behind = replace(status.members[0], is_ready=False, health="missing-plugin")
+    monkeypatch.setattr(busy.cluster, "status", lambda: replace(status, members=(behind,)))
+    wait_for_notice(page, "This node's health is missing-plugin")
+    monkeypatch.undo()
+    wait_for_no_notice(page)
 
 
 def test_the_error_page_of_a_proxy_is_reported_and_replaces_nothing(page: Page, busy: Busy) -> None:
