@@ -78,7 +78,7 @@ def change_blocks(
         # One revision may have several frames, for example when a grant or an answer causes further changes.
         for last in of_revision:
             at_us = last.wall_ns // 1_000
-            ending = _ending(last.command, last.sender) if has_origins and last.command else b"\n"
+            ending = _ending(last.command, last.sender) if has_origins and (last.command or last.sender) else b"\n"
             for table, key, old, new in last.changes:
                 if not table.startswith(_SYSTEM_TABLES):
                     first = merged.get((table, key))

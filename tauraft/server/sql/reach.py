@@ -59,3 +59,19 @@ def horizon_of(own: Reach, others: Sequence[Reach], *, are_all: bool) -> tuple[i
     if are_all and all(one.end >= missing and not one.has_failed for one in reaches):
         return max(dropped, stored, missing), True
     return max(dropped, stored), stored >= dropped
+
+
+def holds_alone(own: Reach, others: Sequence[Reach], horizon: int) -> bool:
+    """Return whether the members that stay would have a shorter history without the one that has ``own``."""
+    staying = [one for one in others if not one.is_leaving]
+    end = max((one.end for one in staying), default=0) or own.end  # the log brings them the latest changes
+    return bool(staying) and joint_start(staying, end) > max(joint_start([own, *staying], end), horizon)
+
+
+def awaited_copiers(own: Reach, others: Sequence[Reach], horizon: int) -> list[Reach]:
+    """Return the members that are copying changes which only ``own`` has, or will be once they have caught up."""
+    if not holds_alone(own, others, horizon):
+        return []
+    staying = [one for one in others if not one.is_leaving]
+    missing = max(1, joint_start(staying, max(one.end for one in staying)))
+    return [one for one in staying if one.has_gap or (one.has_files and one.end < missing)]

@@ -71,7 +71,7 @@ class HistoryWriter:
             self._close_files(error)
         else:
             self.history = files
-            self.mirror.show_older(files)
+            self.mirror.drop()  # it lacks the lines that the current file had before
 
     def write(self, batch: Batch) -> None:
         try:

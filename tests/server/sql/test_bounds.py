@@ -177,8 +177,9 @@ def test_changes_wait_in_memory_while_the_files_fail(tmp_path: Path, owner: obje
             assert desk.recorder.needs_replay
             assert desk.ask("SELECT value FROM kv") == [(VALUE,)]
         assert desk.ask("SELECT value FROM kv", as_of=before) == [(b"before",)]
-        desk.restart()
-        assert desk.ask("SELECT count(*) FROM history WHERE key = 'k/0'") == [(4,)]
+        for _ in range(2):
+            assert desk.ask("SELECT count(*) FROM history WHERE key = 'k/0'") == [(4,)]
+            desk.restart()
 
 
 def test_a_lasting_failure_does_not_flood_the_log(

@@ -1,6 +1,6 @@
 """Tests how the cluster's horizon follows from the members' reports (SAFETY 131)."""
 
-from tauraft.server.sql.reach import Reach, horizon_of, joint_start
+from tauraft.server.sql.reach import Reach, awaited_copiers, horizon_of, joint_start
 
 
 def member(*ranges, budget_bytes=1_000, **fields):
@@ -45,3 +45,14 @@ def test_a_member_asks_nobody_only_while_no_equal_member_can_have_dropped_anythi
     assert member((0, 100), size_bytes=600).certain_horizon is None
     assert member((7, 100)).certain_horizon is None
     assert member((100, 100), budget_bytes=0, horizon=100).certain_horizon is None
+
+
+def test_a_leaving_member_waits_only_for_those_that_will_copy_what_it_alone_has():
+    own, small = member((0, 100)), member((80, 100), budget_bytes=10, dropped=80)
+    copying, awaiting_snapshot = member((90, 100)), member((0, 0))
+    assert awaited_copiers(own, [small, copying], 0) == [copying]
+    assert awaited_copiers(own, [small, awaiting_snapshot], 0) == [awaiting_snapshot]
+    assert awaited_copiers(own, [awaiting_snapshot], 0) == [awaiting_snapshot]
+    assert awaited_copiers(own, [own._replace(is_leaving=True), copying], 0) == [copying]
+    assert not awaited_copiers(own, [small], 0)
+    assert not awaited_copiers(own, [member((0, 95)), copying], 0)

@@ -15,10 +15,10 @@ import trio
 from tauraft.limits import HAND_OVER_S
 from tauraft.server.administration.forwarding import NO_ANSWER, TIMEOUT_S
 from tauraft.server.administration.node_services import NodeServices
-from tauraft.server.administration.past.survey import Reports, Survey
+from tauraft.server.administration.past.survey import Survey
 from tauraft.server.replica import LeaderInfo, Replica, confirm_read
 from tauraft.server.sql.archive import Piece
-from tauraft.server.sql.reach import joint_start
+from tauraft.server.sql.reach import awaited_copiers, holds_alone
 from tauraft.server.sql.writer import HistoryWriter
 from tauraft.util.logs import get_logger
 
@@ -58,14 +58,23 @@ class Copying:
 
     async def is_needed(self) -> bool:
         """Return whether other members are still copying changes that would be out of reach without this member."""
-        return self._recorder.has_files and _is_needed(await self._survey.collect(is_urgent=True))
+        if not self._recorder.has_files:
+            return False
+        reports = await self._survey.collect(is_urgent=True)
+        return bool(awaited_copiers(reports.own, list(reports.others.values()), reports.horizon))
 
     async def hand_over(self) -> None:
         """Before this member leaves, wait while the others copy the changes that would be lost with it."""
         self._survey.is_leaving, starts = True, None
         with trio.move_on_after(HAND_OVER_S), trio.move_on_after(STALLED_S) as stalled:
-            while self._recorder.has_files and _is_needed(reports := await self._survey.collect(is_urgent=True)):
-                if starts != (starts := sum(one.start for one in reports.others.values())):
+            while self._recorder.has_files:
+                reports = await self._survey.collect(is_urgent=True)
+                others = list(reports.others.values())
+                copiers = awaited_copiers(reports.own, others, reports.horizon)
+                if not copiers and not (reports.silent and holds_alone(reports.own, others, reports.horizon)):
+                    return
+                is_catching_up = any(not one.has_gap for one in copiers)
+                if starts != (starts := sum(one.start for one in copiers)) or is_catching_up:
                     stalled.deadline = trio.current_time() + STALLED_S
                 await trio.sleep(FIRST_PAUSE_S)
 
@@ -115,11 +124,3 @@ class Copying:
             if told := await self._ask(member, "history_read", arguments):
                 return Piece(*told[0][: len(Piece._fields)]), told[1]
         return None, b""
-
-
-def _is_needed(reports: Reports) -> bool:
-    staying = [one for one in reports.others.values() if not one.is_leaving]
-    if not any(one.has_gap for one in staying):
-        return False
-    end = max(one.end for one in staying)
-    return joint_start(staying, end) > max(joint_start([reports.own, *staying], end), reports.horizon)
