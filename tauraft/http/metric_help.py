@@ -14,6 +14,7 @@ HELP: Final = {
     "tauraft_learners": "Members that do not vote.",
     "tauraft_failures_tolerated": "How many more voters can fail without stopping writes.",
     "tauraft_is_ready": "Whether /readyz reports this node as ready.",
+    "tauraft_is_copying_history": "Whether this member is copying SQL history from others.",
     "tauraft_is_suspended": "Whether a full disk or a missing plugin keeps this node from accepting commands.",
     "tauraft_health": "Whether this node is in each health state.",
     "tauraft_lag_bytes": "The size of the log entries that this node has yet to store or apply.",

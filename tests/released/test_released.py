@@ -141,6 +141,21 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
         assert members[0].ask(f"{LEVEL_5}.close_sessions(cluster)") == [None, None]
 
 
+@pytest.mark.alone
+@pytest.mark.parametrize("release", [*(in_its_tier(one, pytest.mark.slow) for one in RELEASES[1:])])
+def test_every_member_shows_each_change_that_a_release_has_recorded(
+    opened: Opened, release: str, tmp_path: Path
+) -> None:
+    unpack(release, tmp_path)
+    files = tmp_path.glob("d?/raft-kept/projection/*.tsv")
+    lines = (line.split(b"\t") for file in files for line in file.read_bytes().splitlines())
+    recorded = {(int(one[0]), one[2].decode(), one[3]) for one in lines if not one[2].startswith(b"#")}
+    assert recorded
+    query = f"SELECT revision, view FROM history WHERE revision <= {max(recorded)[0]} ORDER BY ALL"
+    for member in opened(release)[1]:
+        assert member.ask(f"cluster.sql({query!r}, timeout=60).rows") == sorted([*one[:2]] for one in recorded)
+
+
 # The replay needs every plugin, because a migration names its trial by revision.
 READ_MIGRATIONS = """
 import json, sys, trio

@@ -25,6 +25,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     own = replica.health.own()
     for name, value in {
         "is_ready": own.is_ready and accepts and not replica.recorder.is_copying,
+        "is_copying_history": replica.recorder.is_copying,
         "is_leader": raft.role is Role.LEADER,
         "has_leader": raft.leader is not None,
         "voters": len(membership.voters),

@@ -172,7 +172,7 @@ def members(replica: Replica) -> list[dict[str, Any]]:
                 "is_leader": member == leader,
                 "health": health.state.value,
                 "health_reason": health.reason,
-                "is_ready": health.is_ready,
+                "is_ready": health.is_ready and not (member == replica.me and replica.recorder.is_copying),
                 "lag_bytes": health.lag_bytes,
                 "lag_s": round(health.lag_s, 3),
             }

@@ -94,11 +94,9 @@ class Backlog:
         self._generation, self._level = machine.generation, machine.level
         self._shapes: dict[str, tuple[Table[Any, Any], TableShape]] = {}
         machine.on_changes.append(self._record)
-        machine.before_replacement.append(self._prepare_for_snapshot)
 
     def close(self) -> None:
         self._machine.on_changes.remove(self._record)
-        self._machine.before_replacement.remove(self._prepare_for_snapshot)
 
     def position(self) -> HistoryEnd:
         machine = self._machine
@@ -131,7 +129,7 @@ class Backlog:
         """Add a batch that reaches the machine's present position, if its state can be trusted."""
         machine = self._machine
         if machine.is_discarded or machine.receipts.difference is not None:
-            self._close_early()
+            self.close_early()
         else:
             self._note_snapshot()
             self._close(self.position())
@@ -149,13 +147,13 @@ class Backlog:
         if machine.generation != self._generation:
             self._note_snapshot()
         if machine.level != self._level:
-            self._close_early()
+            self.close_early()
             self._level = machine.level
         # The change log measures only the plugins' rows. For the system's rows, such as timers, the size of the entry
         # itself serves as an estimate.
         old_bytes = log.replaced_bytes - replaced_bytes
         if old_bytes > MAX_BYTES and old_bytes > self._history_bytes:
-            self._close_early()
+            self.close_early()
             self._leave_gap(f"{old_bytes >> 20} MiB of rows were replaced, which is more than history can hold")
             return
         for frame in frames:
@@ -208,19 +206,14 @@ class Backlog:
         self._open = Batch(self.position())
         self._on_due()
 
-    def _prepare_for_snapshot(self) -> None:
-        if self.is_recording:
-            self._close_early()
-            self._on_due()
-
     def _note_snapshot(self) -> None:
         machine = self._machine
         if machine.generation != self._generation:
             self._generation, self._level = machine.generation, machine.level
             self._open = Batch(HistoryEnd(machine.change_log.restarted_at, 0))
 
-    def _close_early(self) -> None:
-        """Close the open batch at its last change, because the machine has moved on."""
+    def close_early(self) -> None:
+        """Close the open batch at its last change, because the machine has moved on, or is about to."""
         if self._open.frames:
             last = self._open.frames[-1]
             self._close(HistoryEnd(last.revision, 0, last.wall_ns // 1_000))  # an index that is too low is safe
@@ -241,7 +234,7 @@ class Backlog:
         machine = self._machine
         earlier = [table for table in machine.activation.reshaped[plugin] if not table.is_hidden]
         if self._open.frames:
-            self._close_early()
+            self.close_early()
             closed = self.batches[-1]
             for table in (one for tables in machine.activation.reshaped.values() for one in tables):
                 if table.is_declared and not table.is_hidden:

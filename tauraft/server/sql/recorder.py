@@ -82,7 +82,8 @@ class Recorder:
         self._preparing = trio.Lock()  # held while a query is being prepared, during which recording goes on
         self._has_stopped = False  # whether ``run`` has ended
         self.gap_found = trio.Event()  # set when a gap may have appeared; its waiter replaces it
-        self.is_copying = False  # whether other members are filling a gap at this moment
+        self.is_copying = False  # whether other members are filling a gap at this moment, or are about to
+        machine.before_replacement.append(self._expect_gap)
 
     @property
     def needs_replay(self) -> bool:
@@ -168,7 +169,16 @@ class Recorder:
             self.backlog.written_revision = self._writer.history.stand.revision
             self.gap_found.set()
 
+    def _expect_gap(self) -> None:
+        """Prepare for a snapshot, which is about to replace the tables that describe the waiting changes."""
+        if self.backlog.is_recording:
+            self.backlog.close_early()
+            self.is_copying = self.has_files
+            self._wake.set()
+            self.gap_found.set()
+
     def close(self) -> None:
+        self._machine.before_replacement.remove(self._expect_gap)
         self.backlog.close()
         self._writer.close()
 

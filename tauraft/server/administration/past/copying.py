@@ -44,17 +44,21 @@ class Copying:
             return
         await confirm_read(self._replica)  # a replay that is refused must leave the files as they are
         while True:
-            recorder.gap_found, is_done = trio.Event(), False
+            recorder.gap_found, is_done, generation = trio.Event(), False, self._replica.machine.generation
             try:
-                is_done = await self._fill_gaps() and await self._replace_doubtful()
+                is_filled = await self._fill_gaps()
+                self._end_copying(generation)
+                is_done = is_filled and await self._replace_doubtful()
             except Exception as error:  # SAFETY 24
                 _log.info("history could not be copied from another member, and will be later: %.200r", error)
-            finally:
-                recorder.is_copying = False
+            self._end_copying(generation)
             await trio.sleep(FIRST_PAUSE_S)
             with trio.move_on_after(math.inf if is_done else pause_s):
                 await recorder.gap_found.wait()
             pause_s = FIRST_PAUSE_S if recorder.gap_found.is_set() else min(2 * pause_s, LONGEST_PAUSE_S)
+
+    def _end_copying(self, generation: int) -> None:
+        self._recorder.is_copying = generation != self._replica.machine.generation  # a newer snapshot has come
 
     async def is_needed(self) -> bool:
         """Return whether other members are still copying changes that would be out of reach without this member."""
