@@ -20,8 +20,7 @@ from tauraft.limits import MIB
 from tauraft.server.sql.columns import TableShape, ToJSON, any_to_json
 from tauraft.server.sql.encoded import encoded_to_json
 from tauraft.server.sql.history import RESHAPED
-from tauraft.server.state_machine import RevisionChanges
-from tauraft.server.state_machine.sessions.store import Sender
+from tauraft.server.state_machine import RevisionChanges, Sender
 from tauraft.util.names import SYSTEM
 
 # A block normally ends with the first revision that brings it to this size. If a block reaches twice this size, it ends
