@@ -45,7 +45,8 @@ def in_words(error: BaseException, most_bytes: int = 4_096) -> str:
         text = str(error)
     except BaseException as worse:
         text = f"str() of the exception raised {type(worse).__name__}"
-    return (f"{kind}: {text}" if text else kind).encode(errors="replace")[:most_bytes].decode(errors="ignore")
+    words = (f"{kind}: {text}" if text else kind).encode(errors="replace")
+    return (words if len(words) <= most_bytes else words[: most_bytes - 3] + b"...").decode(errors="ignore")
 
 
 def _comes_from_outside(error: BaseException) -> bool:

@@ -45,16 +45,20 @@ def places_in(trace: str) -> frozenset[str]:
 def shortened(trace: str) -> str:
     """Return at most ``MAX_OUTPUT_BYTES`` of a traceback, with file names relative to ``sys.path``.
 
-    A traceback that is too long loses its chained causes first, and then its middle. That keeps both the job's own
-    frames and the exception.
+    A traceback that is too long loses the middle of its chained causes and the middle of its last part, and each gap is
+    marked. That keeps the cause, the job's own frames and the exception.
     """
     for folder in sorted(map(str, filter(None, sys.path)), key=len, reverse=True):
         trace = trace.replace(f'File "{os.path.join(folder, "")}', 'File "')
     data = _CALLERS.sub("", _CARETS.sub("", trace)).rstrip().encode(errors="replace")
-    if len(data) > MAX_OUTPUT_BYTES:
-        data = data[data.rfind(f"\n{_HEADER}".encode()) + 1 :]
-    if len(data) > MAX_OUTPUT_BYTES:
-        half = (MAX_OUTPUT_BYTES - len(_GAP)) // 2
-        head, tail = data[:half], data[-half:]
-        data = (head.rpartition(b"\n")[0] or head) + _GAP.encode() + (tail.partition(b"\n")[2] or tail)
-    return data.decode(errors="ignore")
+    start = data.rfind(f"\n{_HEADER}".encode()) + 1
+    causes = _without_middle(data[:start], max(MAX_OUTPUT_BYTES // 2, MAX_OUTPUT_BYTES - len(data) + start))
+    return (causes + _without_middle(data[start:], MAX_OUTPUT_BYTES - len(causes))).decode(errors="ignore")
+
+
+def _without_middle(data: bytes, most_bytes: int) -> bytes:
+    if len(data) <= most_bytes:
+        return data
+    half = (most_bytes - len(_GAP)) // 2
+    head, tail = data[:half], data[-half:]
+    return (head.rpartition(b"\n")[0] or head) + _GAP.encode() + (tail.partition(b"\n")[2] or tail)

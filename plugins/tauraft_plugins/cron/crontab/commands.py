@@ -91,7 +91,7 @@ class ShellCommand(InChild):
             return Outcome(None, output=f"tauraft: the command was not started, because it runs as the job {other}\n")
 
         def on_output(descriptor: int, written: bytes) -> None:
-            tail[:] = (tail + written)[-MAX_OUTPUT_BYTES:]
+            tail[:] = (tail + written)[-MAX_OUTPUT_BYTES - 1 :]  # one more, to detect a truncation
             with suppress(OSError):  # the command goes on if the disk is full or nobody reads our output
                 while written:
                     written = written[os.write(descriptor, written) :]
@@ -108,8 +108,10 @@ class ShellCommand(InChild):
             stdin=entry.stdin.encode(),
             on_output=on_output,
         )
-        text = tail.decode(errors="replace").replace("\0", "\ufffd")
-        return outcome_of_command(code, text.encode()[-MAX_OUTPUT_BYTES:].decode(errors="ignore"))
+        output = tail.decode(errors="replace").replace("\0", "\ufffd").encode()
+        if len(output) > MAX_OUTPUT_BYTES:
+            output = b"[...]" + output[len("[...]") - MAX_OUTPUT_BYTES :]
+        return outcome_of_command(code, output.decode(errors="ignore"))
 
 
 def outcome_of_command(code: int, output: str) -> Outcome:
