@@ -36,10 +36,10 @@ from tauraft.console.blocks import (
     Span,
     Timeline,
 )
-from tauraft.console.page import Change, ConsolePage, Listing, Reach, View, person
+from tauraft.console.page import Change, ConsolePage, Listing, Reach, View, cut, person
 from tauraft.types import instant
 
 __all__ = [
     "Badge", "Block", "Cell", "Change", "ConsolePage", "Facts", "Field", "Form", "Grid", "Heading", "Later", "Link", "Listing", "Note", "Plot",
-    "Reach", "Search", "Since", "Span", "Timeline", "View", "instant", "person",
+    "Reach", "Search", "Since", "Span", "Timeline", "View", "cut", "instant", "person",
 ]  # fmt: skip

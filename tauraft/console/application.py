@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final
@@ -24,7 +25,7 @@ from starlette.routing import Route
 from tauraft.console.blocks import Block, Cell, Facts, Link, Note
 from tauraft.console.contributions import pages_of, plotted_metrics_of
 from tauraft.console.frame import FILES, contents, door, framed, moment_of, notice, pulse
-from tauraft.console.html import ROOT, Location, Writer
+from tauraft.console.html import ROOT, Location, Writer, unquoted
 from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
@@ -108,14 +109,17 @@ class Console:
     async def _answer(
         self, request: Request, visitor: Visitor, page: ConsolePage, told: list[Block], code: int
     ) -> Response:
-        parameters = dict(request.query_params)
+        parameters = unquoted(request.query_params.items())
         now = datetime.fromtimestamp(self._clock(), UTC)
         may_change = visitor.is_operator and not parameters.get("at")
         writer = Writer(Location(page.name, parameters, may_change, now))
         try:
             at = moment_of(parameters.get("at"))
-            view = View(parameters, at, True, may_change, self._numbers, self._reach)
+            writer.location = replace(writer.location, at=at)
+            numbers = self._numbers if at is None else self._numbers.until(at)
+            view = View(parameters, at, True, may_change, numbers, self._reach)
             blocks = list(await page.show(view))
+            blocks += view.notes_on_omissions(blocks)
             if page is OVERVIEW and at is None and not view.part:
                 blocks[:0] = await self._summaries(view, writer)
             body = writer.blocks(blocks)
@@ -257,7 +261,9 @@ class Console:
             raise HTTPException(403, "Only an operator may change something, and you have not signed in as one.")
         form = await _form(request)
         try:
-            told: Block = Note(await action(Change(form, visitor.who, self._reach)), "good")
+            done = await action(Change(form, visitor.who, self._reach))
+            # The note stays while the page below it is updated, so it says when it was true.
+            told: Block = Note(done, "good", f"At {datetime.fromtimestamp(self._clock(), UTC):%H:%M:%S} UTC.")
             code = 200
         except TauraftError as error:
             told, code = Note(public_text(error), "bad"), 409
@@ -305,6 +311,6 @@ async def _form(request: Request) -> Answers:
         if len(data) > MOST_FORM_BYTES:
             raise HTTPException(413, "The form is too large; nothing was done.")
     try:
-        return Answers(parse_qsl(data.decode(), keep_blank_values=True, max_num_fields=100))
+        return Answers(unquoted(parse_qsl(data.decode(), keep_blank_values=True, max_num_fields=100)))
     except ValueError as error:
         raise HTTPException(400, "The form cannot be read; nothing was done.") from error

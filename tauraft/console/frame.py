@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
@@ -11,7 +12,7 @@ from typing import Final
 
 from markupsafe import Markup
 
-from tauraft.console.html import ROOT, Location, hidden, joined
+from tauraft.console.html import ROOT, Location, hidden, joined, with_code
 from tauraft.console.own_pages import TABLES, name_of
 from tauraft.console.page import ConsolePage
 from tauraft.errors import InvalidArgument
@@ -25,6 +26,8 @@ FILES: Final = {
     "icon.svg": "image/svg+xml",
     "morph.js": "text/javascript",
 }
+# A URL's query string turns the plus of a time such as 05:26:40+01:00 into a space.
+_LOST_PLUS: Final = re.compile(r"(:[\d.]+) ([\d:]+)$")
 _FRAME: Final = Markup("""<!doctype html>
 <html lang="en">
 <head>
@@ -87,10 +90,7 @@ def notice(namespace: str, text: str) -> Markup:
 
     Parts of ``text`` between backticks appear as code.
     """
-    parts = [
-        Markup("<code>{}</code>" if place % 2 else "{}").format(part) for place, part in enumerate(text.split("`"))
-    ]
-    body = Markup('<p class="note warning">{}</p><p><a href="{}">Overview</a></p>').format(joined(parts), ROOT)
+    body = Markup('<p class="note warning">{}</p><p><a href="{}">Overview</a></p>').format(with_code(text), ROOT)
     return _OUTSIDE.format(namespace=namespace, root=ROOT, files=_version(), body=body)
 
 
@@ -179,7 +179,7 @@ def moment_of(text: str | None) -> datetime | None:
         moment = (
             datetime.fromtimestamp(float(text), UTC)
             if text.replace(".", "", 1).isdecimal()
-            else datetime.fromisoformat(text)
+            else datetime.fromisoformat(_LOST_PLUS.sub(r"\1+\2", text))
         )
         return (moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)).astimezone(UTC)
     except (OverflowError, OSError, ValueError) as error:

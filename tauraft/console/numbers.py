@@ -41,6 +41,15 @@ class Numbers:
             for labels in [labels for labels, series in metric.items() if series[-1][0] < time - KEPT * EVERY_S]:
                 del metric[labels]
 
+    def until(self, moment: datetime) -> Numbers:
+        """Return a copy without the samples that were taken after ``moment``."""
+        earlier, end = Numbers(), moment.timestamp()
+        for name, metric in self._metrics.items():
+            earlier._metrics[name] = {
+                labels: deque(point for point in series if point[0] <= end) for labels, series in metric.items()
+            }
+        return earlier
+
     def of(self, name: str, by: str = "", **labels: str) -> Mapping[str, list[tuple[datetime, float]]]:
         """Return the recent values of the metric ``name``, as curves to draw in a ``Plot``.
 

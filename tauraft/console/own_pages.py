@@ -27,7 +27,7 @@ from tauraft.console.blocks import (
 )
 from tauraft.console.page import Change, ConsolePage, View
 from tauraft.console.quota_blocks import quota_blocks
-from tauraft.errors import TauraftError
+from tauraft.errors import TauraftError, Unavailable
 from tauraft.types import Examination, Member, Status, TableInfo
 
 MOST_SQL_ROWS: Final = 500
@@ -47,6 +47,13 @@ _STATE_MACHINE_COLUMNS: Final = ("state machine", "version")
 
 
 async def show_cluster(view: View) -> Sequence[Block]:
+    if view.at is not None:
+        counts = await _counts(view)
+        return [
+            Heading("Your application"),
+            Facts(counts) if counts else Note("There were no locks, queues, jobs, elections, groups or keys."),
+            Note("The history does not record the members, their health or the size of the state."),
+        ]
     if view.part == "health":
         return await _health(view)
     status: Status = await view.reach("status")
@@ -54,10 +61,13 @@ async def show_cluster(view: View) -> Sequence[Block]:
     tolerated = int(values.get("tauraft_failures_tolerated", 0))
     leader, voters = status.leader, sum(member.role == "voter" for member in status.members)
     own_names = status.plugins_of_others.keys()
-    machines = [(Link(name, "tables", {"name": name}), version) for name, version in sorted(status.plugins.items())]
-    own = [row for row in machines if row[0].text in own_names]
-    bundled = [row for row in machines if row[0].text not in own_names]
-    counts = await _counts(view)
+    counts, links = [], {}
+    with suppress(TauraftError):  # the rest of the page must work while the node is suspended or is loading a snapshot
+        counts = await _counts(view)
+        links = {table.fsm: Link(table.fsm, "tables", {"name": table.fsm}) for table in await view.tables()}
+    machines = sorted(status.plugins.items())
+    own = [(links.get(name, name), version) for name, version in machines if name in own_names]
+    bundled = [(links.get(name, name), version) for name, version in machines if name not in own_names]
     return [
         *(Note(warning, "warning") for warning in status.warnings),
         *([Heading("Your application")] if counts or own else []),
@@ -94,17 +104,16 @@ async def show_cluster(view: View) -> Sequence[Block]:
         ),
         Plot("Changes per second", view.numbers.rate("tauraft_revision", "revisions")),
         Later("Health", "health"),
-        *quota_blocks(await view.reach("quota"), own_names),
+        *quota_blocks(await view.reach("quota"), own_names, links),
         FoldedGrid(_STATE_MACHINE_COLUMNS, bundled, title=f"Bundled state machines ({len(bundled)})"),
     ]
 
 
 async def _counts(view: View) -> list[tuple[str, Cell]]:
     """Count the application's locks, queues and so on, and leave out the kinds that it does not use."""
-    try:
-        rows = {table.name: table.rows for table in await view.tables()}
-    except TauraftError:  # the rest of the page must work while the node is suspended or is loading a snapshot
-        return []
+    existing = {table.name for table in await view.tables()}
+    names = [name for _, _, tables in _COUNTED for name in tables if name in existing]
+    rows = dict(zip(names, await view.count(*names), strict=True))
     counts = [(label, page, sum(rows.get(name, 0) for name in tables)) for label, page, tables in _COUNTED]
     return [(label, Link(f"{count:,}", page)) for label, page, count in counts if count]
 
@@ -176,19 +185,16 @@ async def show_tables(view: View) -> Sequence[Block]:
         return await _timers(view)
     if table is None:
         shown = [one for one in tables if view.name in ("", one.fsm)]
+        listed: list[Sequence[Cell]] = [
+            (Link(one.name, "tables", {"name": one.name}), one.fsm, ", ".join(dict(one.columns)), one.rows)
+            for one in shown
+        ]
+        part = slice(None if view.at is None else -1)  # it would take seconds to count all tables in the past
         return [
             Grid(
-                ("table", "state machine", "rows", "columns"),
-                [
-                    (
-                        Link(one.name, "tables", {"name": one.name}),
-                        one.fsm,
-                        one.rows,
-                        ", ".join(name for name, _ in one.columns),
-                    )
-                    for one in shown
-                ],
-                empty=f"There is no table or state machine {view.name!r}.",
+                ("table", "state machine", "columns", "rows")[part],
+                [row[part] for row in listed],
+                empty=f"There is no table {view.name!r}, and no state machine of that name has tables.",
             ),
             *([Later("Pending timers", "timers")] if view.name and view.at is None else []),
         ]
@@ -198,7 +204,7 @@ async def show_tables(view: View) -> Sequence[Block]:
         return await _history(view, table)
     rows = await view.rows(table.name, prefix=view.search if is_text else "")
     return [
-        Facts([("state machine", table.fsm), ("rows", table.rows)]),
+        Facts([("state machine", table.fsm), ("rows", (await view.count(table.name))[0])]),
         *([Search("Key begins with")] if is_text else []),
         Grid(columns, [[row[name] for name in columns] for row in rows], more=rows.more),
         Later("Latest changes", "history"),
@@ -212,12 +218,10 @@ async def _timers(view: View) -> Sequence[Block]:
 
 
 async def _history(view: View, table: TableInfo) -> Sequence[Block]:
-    found = await view.sql(
-        "SELECT revision, at, key, value FROM history WHERE view = ? ORDER BY revision DESC LIMIT 50", [table.name]
-    )
+    found, note = await view.history(table.name, "revision, at, key, value")
     blobs = {name for name, kind in table.columns if kind == "BLOB"}
     changes = [(*rest, "removed" if row is None else _readable_row(row, blobs)) for *rest, row in found]
-    return [Grid(("revision", "at", "key", "new row"), changes)]
+    return [Grid(("revision", "at", "key", "new row"), changes), note]
 
 
 def _readable_row(row: str, blobs: set[str]) -> str:
@@ -258,8 +262,9 @@ async def show_sql(view: View) -> Sequence[Block]:
         ]
     try:
         rows = await view.sql(query)
-    except TauraftError as error:
-        return [*blocks, Note(str(error), "bad")]  # keep the query on the page so that it can be corrected
+    except TauraftError as error:  # keep the query on the page so that it can be corrected
+        advice = "If the query is slow, simplify it, or run it with `tauraft sql --timeout`."
+        return [*blocks, Note(str(error), "bad", advice if type(error) is Unavailable else "")]
     plot = _plotted(rows.columns, rows.rows)
     more = len(rows) - MOST_SQL_ROWS
     return [

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import json
-import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -14,17 +12,19 @@ from typing import Any, Final, TypeAlias, TypeVar
 import anyio
 import anyio.to_thread
 
-from tauraft.console.blocks import Block, Cell
+from tauraft.console.blocks import Block, Cell, Grid, Note
 from tauraft.console.numbers import Numbers
-from tauraft.errors import InvalidArgument, Refused
+from tauraft.console.past import Past, is_key
+from tauraft.errors import InvalidArgument
 from tauraft.fsm import Command
+from tauraft.limits import MAX_BROWSED_ROWS, MAX_KEY_BYTES, MAX_NAME_BYTES
 from tauraft.types import Owner, Rows, TableInfo
 
 R = TypeVar("R")
 PAGE_ROWS: Final = 50
-LONGEST: Final = 200  # longer text in a listing is truncated
+LONGEST: Final = MAX_NAME_BYTES  # longer values in a listing are truncated, so a link to a name is never affected
+MOST_CHANGES: Final = 200
 _DIGITS: Final = 9  # the most digits of a cursor when paging through a past state
-_KEY: Final = re.compile(r"key(_\d+)?")
 
 
 def person(owner: Mapping[str, Any]) -> str:
@@ -63,7 +63,7 @@ class Reach:
 class Listing(list[dict[str, Any]]):
     """One page of rows, each a dict by column name.
 
-    ``more`` is the cursor of the next page, or None on the last page.
+    ``more`` is the cursor of the next page, or None on the last page. Pass it to the ``Grid`` that shows the rows.
     """
 
     more: str | None = None
@@ -75,7 +75,7 @@ class View:
 
     ``at`` is the past moment to show, or None for the present. ``has_signed_in`` is always true, because other visitors
     get no page. Forms are displayed only if ``may_change`` is true. ``numbers`` holds this node's metrics for the last
-    hour.
+    hour, up to ``at``.
 
     When the browser loads a slow section of the page separately, ``part`` names that section (see ``Later``).
     """
@@ -86,6 +86,8 @@ class View:
     may_change: bool
     numbers: Numbers
     reach: Reach
+    _pasts: dict[datetime, Past] = field(default_factory=dict, init=False, repr=False)
+    _unfinished: dict[str, str] = field(default_factory=dict, init=False, repr=False)  # tables, by ``Listing.more``
 
     @property
     def search(self) -> str:
@@ -101,9 +103,16 @@ class View:
         return self.parameters.get("name", "")
 
     async def tables(self) -> tuple[TableInfo, ...]:
-        """Return the tables that exist now, even if the view shows a past moment."""
+        """Return the tables that exist now, even if the view shows a past moment. See also ``count``."""
         found: tuple[TableInfo, ...] = await self.reach("tables")
         return found
+
+    async def count(self, *tables: str) -> list[int]:
+        """Return the number of rows in each of these tables, at the moment that the view shows."""
+        if past := await self._past():
+            return await past.count(tables)
+        counts = {table.name: table.rows for table in await self.tables()}
+        return [counts.get(table, 0) for table in tables]
 
     async def rows(
         self,
@@ -120,45 +129,67 @@ class View:
 
         If the view shows a past moment (``self.at``), the rows are as they were then.
 
-        The rows start at the request's pagination cursor. Pass ``from_start=True`` to ignore the cursor, for example
-        for a second listing on the same page.
+        The rows start at the request's pagination cursor if that belongs to this table, unless ``from_start`` is true.
+        Text and bytes that exceed ``longest`` are truncated and end with an ellipsis. Keys are never truncated.
         """
-        cursor = None if from_start else self.parameters.get("cursor") or None
-        found = Listing()
-        if self.at is None:
-            page = await self.reach(
-                "browse",
-                table,
-                under=under,
-                prefix=prefix,
-                limit=limit,
-                reverse=reverse,
-                longest=longest,
-                cursor=cursor,
-            )
-            found += page.items
-            found.more = page.cursor
-            return found
-        offset = int(cursor[:_DIGITS]) if cursor is not None and cursor.isdecimal() else 0
-        info = next((one for one in await self.tables() if one.name == table), None)
-        if info is None:
-            raise Refused("no-such-table", f"there is no table {table!r:.200}")
-        query, parameters = _query(info, under, prefix, reverse)
-        rows = await self.sql(f"{query} LIMIT {limit + 1} OFFSET {offset}", parameters)
-        found += [
-            {
-                name: _cut(json.loads(cell) if kind == "JSON" and cell is not None else cell, longest)
-                for (name, kind), cell in zip(info.columns, row, strict=True)
-            }
-            for row in rows[:limit]
-        ]
-        found.more = str(offset + limit) if len(rows) > limit else None
+        read = partial(self._read, table, under, prefix, limit, reverse, longest)
+        owner, _, cursor = ("" if from_start else self.parameters.get("cursor", "")).rpartition("_")
+        found = await read(cursor) if owner == table else Listing()
+        if not found:  # if a later page has lost all its rows, the list as a whole may still have some
+            found = await read("")
+        if found.more is not None:
+            found.more = f"{table}_{found.more}"
+            if limit == PAGE_ROWS:
+                self._unfinished[found.more] = table
         return found
 
     async def row(self, table: str, *key: Any) -> dict[str, Any] | None:
         """Return the row with the given key, without truncating its values, or None if it does not exist."""
-        found = await self.rows(table, under=key, limit=1, longest=None, from_start=True)
-        return found[0] if found else None
+        return next(iter(await self._read(table, key, limit=1)), None)
+
+    async def look_up(
+        self, table: str, keys: Sequence[Sequence[Any]], *, reverse: bool = False, longest: int | None = LONGEST
+    ) -> list[dict[str, Any] | None]:
+        """Return the row, or None, for each of ``keys``. In the past, this is much faster than a loop over ``row``.
+
+        Each key is a tuple. If it has only the first parts of a key, the result is the first row that matches, or with
+        ``reverse`` the last one.
+        """
+        if keys and (past := await self._past()):
+            return [
+                _cut_row(row, longest) if row else None
+                for row in await past.look_up(table, keys, reverse, _bound(longest))
+            ]
+        return [next(iter(await self._read(table, key, "", 1, reverse, longest)), None) for key in keys]
+
+    async def scan(self, table: str) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield all rows of a table in key order, without truncating their values."""
+        cursor: str | None = ""
+        while cursor is not None:
+            found = await self._read(table, limit=MAX_BROWSED_ROWS, cursor=cursor)
+            for row in found:
+                yield row
+            cursor = found.more
+
+    async def preload(self, *tables: str) -> None:
+        """Speed up a page of the past that reads many tables, by fetching the small ones with a single query."""
+        if past := await self._past():
+            await past.preload(tables)
+
+    async def history(self, table: str, columns: str, key: str | None = None) -> tuple[list[Any], Note]:
+        """Return the latest changes of a table or of one of its keys, newest first, and a note on what they cover.
+
+        ``columns`` is the SELECT list of a query on the SQL view ``history``.
+        """
+        wanted = {"view": table} | ({} if key is None else {"key": key})
+        where = " AND ".join(f"{column} = ?" for column in wanted)
+        query = f"SELECT {columns} FROM history WHERE {where} ORDER BY revision DESC LIMIT {MOST_CHANGES + 1}"
+        found = await self.sql(query, list(wanted.values()))
+        if len(found) > MOST_CHANGES:
+            return list(found[:MOST_CHANGES]), Note(
+                f"Only the latest {MOST_CHANGES} changes are shown.", advice="To see earlier ones, choose History."
+            )
+        return list(found), Note("These are the changes that this node's history records.")
 
     async def sql(self, query: str, parameters: Sequence[Any] = ()) -> Rows:
         """Run an SQL query, like ``cluster.sql``.
@@ -168,6 +199,42 @@ class View:
         The query reads this node's local state, so it also works without a leader.
         """
         found: Rows = await self.reach("sql", query, parameters, consistency="stale", as_of=self.at)
+        return found
+
+    def notes_on_omissions(self, blocks: Sequence[Block]) -> list[Note]:
+        """Return a note for each listing that has more rows, if no grid among ``blocks`` leads to them.
+
+        The console calls this, and adds the notes to the page.
+        """
+        offered = {block.more for block in blocks if isinstance(block, Grid)}
+        tables = dict.fromkeys(table for more, table in self._unfinished.items() if more not in offered)
+        return [Note(f"The table `{table}` has more rows than this page shows.", "warning") for table in tables]
+
+    async def _past(self) -> Past | None:
+        if self.at is not None and not self._pasts:
+            self._pasts[self.at] = Past(self.sql, await self.tables())
+        return None if self.at is None else self._pasts[self.at]
+
+    async def _read(
+        self,
+        table: str,
+        under: Sequence[Any] = (),
+        prefix: str = "",
+        limit: int = PAGE_ROWS,
+        reverse: bool = False,
+        longest: int | None = None,
+        cursor: str = "",
+    ) -> Listing:
+        if past := await self._past():
+            start = int(cursor[:_DIGITS]) if cursor.isdecimal() else 0
+            rows = await past.rows(table, under, prefix, reverse, _bound(longest), slice(start, start + limit + 1))
+            more = str(start + limit) if len(rows) > limit else None
+        else:
+            options: dict[str, Any] = {"under": under, "prefix": prefix, "limit": limit, "reverse": reverse}
+            page = await self.reach("browse", table, longest=_bound(longest), cursor=cursor or None, **options)
+            rows, more = page.items, page.cursor
+        found = Listing(_cut_row(row, longest) for row in rows[:limit])
+        found.more = more
         return found
 
 
@@ -207,7 +274,8 @@ class ConsolePage:
     - ``name`` is used in URLs and links. For a page about a state machine, set it to the state machine's name.
     - ``title`` appears in the menu.
     - ``show`` is the function that returns the page's content.
-    - ``actions`` holds the functions that the page's forms call. Each returns a sentence that says what it did.
+    - ``actions`` holds the functions that the page's forms call. Each returns a sentence that says what it did,
+      or raises ``Refused`` if it did nothing.
     - ``is_open`` has no effect, because every page needs a sign-in.
     - ``follows`` makes the browser reload the page whenever the cluster's state changes.
     - ``summary`` returns (label, value) pairs for the top of the home page, such as a count of failures. Keep it cheap,
@@ -223,26 +291,25 @@ class ConsolePage:
     summary: Callable[[View], Awaitable[Sequence[tuple[str, Cell]]]] | None = None
 
 
-def _query(table: TableInfo, under: Sequence[Any], prefix: str, reverse: bool) -> tuple[str, list[Any]]:
-    """Build the SQL query and parameters that select the same rows as ``cluster.browse``."""
-    keys = [name for name, _ in table.columns if _KEY.fullmatch(name)]
-    conditions = [f"{key} = ?" for key, _ in zip(keys, under, strict=False)]
-    parameters = list(under)
-    if prefix:
-        conditions.append(f"starts_with({keys[len(under)]}, ?)")
-        parameters.append(prefix)
-    where = f" WHERE {' AND '.join(conditions)}" if conditions else ""
-    order = ", ".join(f"{key} DESC" if reverse else key for key in keys)
-    return f'SELECT * FROM "{table.name}"{where} ORDER BY {order}', parameters
+def _bound(longest: int | None) -> int | None:
+    """Return the length at which the node may truncate. It keeps keys whole, and shows whether a value is too long."""
+    return None if longest is None else max(longest + 1, MAX_KEY_BYTES)
 
 
-def _cut(value: Any, longest: int | None) -> Any:
-    if isinstance(value, str | bytes):
-        return value if longest is None else value[:longest]
+def _cut_row(row: Mapping[str, Any], longest: int | None) -> dict[str, Any]:
+    return {name: cell if longest is None or is_key(name) else cut(cell, longest) for name, cell in row.items()}
+
+
+def cut(value: Any, longest: int) -> Any:
+    """Truncate the text and bytes in ``value``, and mark each truncation with an ellipsis."""
+    if isinstance(value, str) and len(value) > longest:
+        return f"{value[:longest]}…"
+    if isinstance(value, bytes) and len(value) > longest:
+        # Bytes are often UTF-8, so do not split a character. Its continuation bytes begin with the bits 10.
+        end = next((end for end in range(longest, max(0, longest - 4), -1) if value[end] >> 6 != 0b10), longest)
+        return value[:end] + "…".encode()
     if isinstance(value, list):
-        return [_cut(item, longest) for item in value]
+        return [cut(item, longest) for item in value]
     if isinstance(value, Mapping):
-        if "_0" in value:  # SQL represents a tuple as a struct with the fields _0, _1, ...
-            return [_cut(item, longest) for item in value.values()]
-        return {name: _cut(item, longest) for name, item in value.items()}
+        return {name: cut(item, longest) for name, item in value.items()}
     return value

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from tauraft.console.blocks import Block, Cell, Facts, FoldedGrid, Grid, Heading, Link
@@ -12,7 +12,8 @@ MOST_TABLES: Final = 10
 _COLUMNS: Final = ("plugin", "largest tables", "rows", "size, KiB")
 
 
-def quota_blocks(quota: Quota, own_plugins: Collection[str]) -> Sequence[Block]:
+def quota_blocks(quota: Quota, own_plugins: Collection[str], links: Mapping[str, Link]) -> Sequence[Block]:
+    """Describe the quota. ``links`` has the link of each state machine whose tables can be browsed."""
     limit = "none"
     if quota.quota_bytes is not None:
         automatic = ", automatic" if quota.is_automatic else ""
@@ -23,15 +24,14 @@ def quota_blocks(quota: Quota, own_plugins: Collection[str]) -> Sequence[Block]:
     return [
         Heading("Size of the state"),
         Facts([("used", _in_mib(quota.used_bytes)), ("quota", limit)]),
-        *([Grid(_COLUMNS, _rows(own))] if own else []),
-        FoldedGrid(_COLUMNS, _rows(internal), title=f"Tables of the bundled state machines ({internal_size})"),
+        *([Grid(_COLUMNS, _rows(own, links))] if own else []),
+        FoldedGrid(_COLUMNS, _rows(internal, links), title=f"Tables of the bundled state machines ({internal_size})"),
     ]
 
 
-def _rows(tables: Sequence[TableUsage]) -> list[Sequence[Cell]]:
+def _rows(tables: Sequence[TableUsage], links: Mapping[str, Link]) -> list[Sequence[Cell]]:
     return [
-        (Link(one.fsm, "tables", {"name": one.fsm}), one.table, one.rows, -(-one.size_bytes // 1024))
-        for one in tables[:MOST_TABLES]
+        (links.get(one.fsm, one.fsm), one.table, one.rows, -(-one.size_bytes // 1024)) for one in tables[:MOST_TABLES]
     ]
 
 

@@ -6,8 +6,8 @@ authorization hook forbids the queries.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final, TypeVar
 
@@ -16,13 +16,15 @@ from tauraft.errors import Refused
 from tauraft.fsm import Query
 from tauraft_plugins.cron.places import NO_PROCESS, Row, place_of, served
 from tauraft_plugins.cron.trouble import TABLES, trouble_in_rows
-from tauraft_primitives.cron.messages import MAX_PAGE, FindJobs, FindTrouble, Trouble
+from tauraft_primitives.cron.messages import FindJobs, FindTrouble, Trouble
 
 R = TypeVar("R")
-MAX_KEPT_ROWS: Final = 2_000
 # An open page asks for trouble up to once a second. Fetching a row costs far more than examining it in a query.
 MAX_EXAMINED: Final = 1_000
 MAX_FETCHED: Final = 100
+_OTHER_TABLES: Final = (
+    "stands", "ticks", "outputs", "live", "pending", "runs", "runners", "crews_of", "members", "limits", "concurrency",
+)  # fmt: skip
 
 
 class Reader:
@@ -30,22 +32,19 @@ class Reader:
 
     def __init__(self, view: View) -> None:
         self.view = view
-        self._past: dict[str, list[dict[str, Any]]] = {}
         self._available: set[tuple[str, str]] | None = None
 
-    async def rows(
-        self, table: str, *under: object, prefix: str = "", limit: int = 50, reverse: bool = False
-    ) -> list[dict[str, Any]]:
-        # Each read of a past moment is an SQL query that takes tenths of a second, so a small table is read only once.
-        if self.view.at is not None and table not in self._past:
-            self._past[table] = await self._read(table, limit=MAX_KEPT_ROWS)
-        if table not in self._past or len(self._past[table]) == MAX_KEPT_ROWS:
-            return await self._read(table, under=under, prefix=prefix, limit=limit, reverse=reverse)
-        found = [row for row in self._past[table] if _has_key(row, under, prefix)]
-        return (found[::-1] if reverse else found)[:limit]
+    async def preload(self) -> None:
+        await self.view.preload(*(f"tauraft_cron_{table}" for table in (*TABLES, *_OTHER_TABLES)))
 
-    async def _read(self, table: str, **options: Any) -> list[dict[str, Any]]:
-        return await self.view.rows(f"tauraft_cron_{table}", from_start=True, longest=None, **options)
+    async def rows(self, table: str, *under: object, limit: int, **options: Any) -> list[dict[str, Any]]:
+        return await self.view.rows(
+            f"tauraft_cron_{table}", under=under, limit=limit, longest=None, from_start=True, **options
+        )
+
+    async def look_up(self, table: str, keys: Sequence[Sequence[object]], *, reverse: bool = False) -> list[Row]:
+        """Return the result of ``row`` for each of ``keys``."""
+        return [row or {} for row in await self.view.look_up(f"tauraft_cron_{table}", keys, reverse=reverse)]
 
     async def row(self, table: str, *key: object, **options: Any) -> Row:
         """Return the first row whose key begins with ``key``, or an empty one."""
@@ -59,24 +58,25 @@ class Reader:
         tables = {table: await self.rows(table, limit=most) for table in TABLES}
         return trouble_in_rows(tables, await self._served(), limit, most)
 
-    async def problem(self, job: Row) -> str | None:
-        """Return the job's problem in the words of ``JobInfo.problem``."""
+    async def problems(self, jobs: Sequence[Row]) -> list[str | None]:
+        """Return the problem of each job, in the words of ``JobInfo.problem``."""
+        health = await self.look_up("health", [(job["key"],) for job in jobs])
+        return [await self._problem(job, known) for job, known in zip(jobs, health, strict=True)]
+
+    async def _problem(self, job: Row, health: Row) -> str | None:
         name = job["key"]
         if (found := await self._ask(FindJobs(name, limit=1))) is not None:
             return next((one.job.problem for one in found if one.job.name == name), None)
         function = (job.get("plan") or {}).get("function") or name
         if (function, place_of(job["policy"]["run_on"])) not in await self._served():
             return NO_PROCESS
-        return (await self.row("health", name)).get("problem")
+        return health.get("problem")
 
-    async def running_since(self, job: str) -> datetime | None:
-        """Return when the job's oldest running tick started, or None if none is running."""
-        for live in await self.rows("live", job):
-            tick = await self.row("ticks", job, live["value"])
-            if tick.get("state") == "RUNNING":
-                started: datetime = tick["started"]
-                return started
-        return None
+    async def running_since(self, *jobs: str) -> dict[str, datetime]:
+        """Return when the oldest running tick started, for those of ``jobs`` that are running."""
+        keys = [(job, live["value"]) for job in jobs for live in await self.rows("live", job, limit=MAX_FETCHED)]
+        ticks = await self.look_up("ticks", keys)
+        return {tick["key_0"]: tick["started"] for tick in reversed(ticks) if tick.get("state") == "RUNNING"}
 
     async def limits(self) -> list[Row]:
         return await self._all("limits")
@@ -95,17 +95,4 @@ class Reader:
         return self._available
 
     async def _all(self, table: str) -> list[Row]:
-        found: list[Row] = []
-        cursor: str | None = ""
-        while cursor is not None:
-            view = replace(self.view, parameters={"cursor": cursor})
-            page = await view.rows(f"tauraft_cron_{table}", limit=MAX_PAGE, longest=None)
-            found += page
-            cursor = page.more
-        return found
-
-
-def _has_key(row: Row, under: tuple[object, ...], prefix: str) -> bool:
-    """Return whether the row's key begins with the parts ``under``, and its next part with ``prefix``."""
-    key = tuple(value for column, value in row.items() if column.startswith("key"))
-    return key[: len(under)] == under and (not prefix or key[len(under)].startswith(prefix))
+        return [row async for row in self.view.scan(f"tauraft_cron_{table}")]

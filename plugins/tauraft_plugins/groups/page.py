@@ -10,7 +10,7 @@ from tauraft.console import Block, ConsolePage, Grid, Heading, Search, Since, Vi
 
 async def show(view: View) -> Sequence[Block]:
     members = await view.rows("tauraft_groups_members", prefix=view.search)
-    partitions = await view.rows("tauraft_partitions_assigned", prefix=view.search, from_start=True)
+    partitions = await view.rows("tauraft_partitions_assigned", prefix=view.search)
     blocks: list[Block] = [
         Search("Name begins with"),
         Grid(
@@ -24,7 +24,7 @@ async def show(view: View) -> Sequence[Block]:
         rows = [(one["key_0"], one["key_1"], one["holder"], one["target"], one["token"]) for one in partitions]
         blocks += [
             Heading("Partitions"),
-            Grid(("group", "partition", "held by worker", "target worker", "token"), rows),
+            Grid(("group", "partition", "held by worker", "target worker", "token"), rows, more=partitions.more),
         ]
     return blocks
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from tauraft.console import Block, ConsolePage, Facts, Grid, Later, Link, Note, Search, View
+from tauraft.console import Block, ConsolePage, Facts, Grid, Later, Link, Note, Search, View, cut
+
+LONGEST_EARLIER: Final = 4_000  # all the earlier values of a key must fit into one SQL result
 
 
 async def show(view: View) -> Sequence[Block]:
@@ -44,15 +46,11 @@ async def _one(view: View) -> Sequence[Block]:
 
 async def _history(view: View) -> Sequence[Block]:
     # The history stores bytes as escaped text, or in base64 if they are large.
-    changes = await view.sql(
-        r"SELECT revision, at, CASE WHEN starts_with(held, '\b64:') THEN from_base64(substr(held, 6)) ELSE held::BLOB END "
-        "FROM (SELECT revision, at, value ->> 'value' AS held FROM history "
-        "WHERE view = 'tauraft_kv_kv' AND key = ? ORDER BY revision DESC LIMIT 100) ORDER BY revision DESC",
-        [view.name],
-    )
-    return [
-        Grid(("revision", "at", "value"), [(*when, "deleted" if value is None else value) for *when, value in changes])
-    ]
+    held = "(value ->> 'value')"
+    stored = rf"CASE WHEN starts_with({held}, '\b64:') THEN from_base64(substr({held}, 6)) ELSE {held}::BLOB END"
+    changes, note = await view.history("tauraft_kv_kv", f"revision, at, ({stored})[:{LONGEST_EARLIER + 1}]", view.name)
+    rows = [(*when, "deleted" if value is None else cut(value, LONGEST_EARLIER)) for *when, value in changes]
+    return [Grid(("revision", "at", "value"), rows), note]
 
 
 PAGE: Final = ConsolePage("kv", "Keys", show)

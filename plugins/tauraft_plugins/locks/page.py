@@ -30,27 +30,33 @@ from tauraft.console import (
     instant,
     person,
 )
+from tauraft.errors import Refused
 from tauraft_primitives.locks.messages import NO_HOLDER, Break
 
 MOST_WAITING: Final = 20
-MOST_HISTORY: Final = 200
 
 
 async def show(view: View) -> Sequence[Block]:
     if view.name:
         return await (_history(view) if view.part == "history" else _one(view))
-    blocks: list[Block] = []
-    waiting = await view.rows("tauraft_locks_requests", limit=MOST_WAITING, from_start=True)
-    if waiting:
-        blocks += [Heading("Waiting longest"), _waits(waiting)]
-    delayed = await view.rows("tauraft_locks_cooling", prefix=view.search, limit=MOST_WAITING, from_start=True)
+    await view.preload(*(f"tauraft_locks_{table}" for table in ("requests", "queues", "cooling", "holds")))
+    blocks: list[Block] = [Search("Name begins with")]
+    if view.search:
+        waits = await _queued(view, prefix=view.search)
+    else:
+        requests = await view.rows("tauraft_locks_requests", limit=MOST_WAITING)
+        waits = _waits(requests, requests.more)
+    if waits.rows:
+        blocks += [Heading("Waiting" if view.search else "Waiting longest"), waits]
+    delayed = await view.rows("tauraft_locks_cooling", prefix=view.search, limit=MOST_WAITING)
     if delayed:
-        rows = [(_link(one["key"]), *await _delay(view, one["key"])) for one in delayed]
-        blocks += [Heading("In their lock_delay"), Grid(("lock", "lost by", "unavailable until"), rows)]
+        lost = await view.look_up("tauraft_locks_lost_holds", [(one["key"],) for one in delayed])
+        rows = [(_link(one["key"]), *_delay(hold)) for one, hold in zip(delayed, lost, strict=True)]
+        columns = ("lock", "lost by", "unavailable until")
+        blocks += [Heading("In their lock_delay"), Grid(columns, rows, more=delayed.more)]
     holds = await view.rows("tauraft_locks_holds", prefix=view.search)
     blocks += [
         Heading("Held"),
-        Search("Name begins with"),
         Grid(
             ("lock", "holder", "held for", "token", "reason", ""),
             [
@@ -72,13 +78,25 @@ async def show(view: View) -> Sequence[Block]:
     return blocks
 
 
-async def _delay(view: View, name: str) -> tuple[Cell, Cell]:
+def _delay(lost: Mapping[str, Any] | None) -> tuple[Cell, Cell]:
     """Return who lost a delayed lock, and when its delay ends. Neither is recorded below cluster level 4."""
-    lost = await view.row("tauraft_locks_lost_holds", name)
     return ("unknown", "unknown") if lost is None else (person(lost["owner"]), instant(lost["until_ns"]))
 
 
-def _waits(requests: Sequence[Mapping[str, Any]]) -> Grid:
+async def _queued(view: View, **selection: Any) -> Grid:
+    """List the waiters of the selected locks, in the order in which each lock will be granted."""
+    queue = await view.rows("tauraft_locks_queues", **selection)
+    requests = await view.look_up("tauraft_locks_requests", [(place["key_2"],) for place in queue])
+    # A request for several locks is listed under the one that was selected.
+    named = [
+        one | {"names": list(dict.fromkeys([place["key_0"], *one["names"]]))}
+        for place, one in zip(queue, requests, strict=True)
+        if one is not None
+    ]
+    return _waits(named, queue.more)
+
+
+def _waits(requests: Sequence[Mapping[str, Any]], more: str | None) -> Grid:
     return Grid(
         ("lock", "waiter", "waiting for", "reason"),
         [
@@ -90,6 +108,7 @@ def _waits(requests: Sequence[Mapping[str, Any]]) -> Grid:
             )
             for request in requests
         ],
+        more=more,
         empty="Nobody is waiting.",
     )
 
@@ -103,15 +122,15 @@ def _link(name: str, more: str = "") -> Link:
 
 
 async def _one(view: View) -> Sequence[Block]:
+    await view.preload(*(f"tauraft_locks_{table}" for table in ("requests", "queues", "cooling", "holds", "breaks")))
     hold = await view.row("tauraft_locks_holds", view.name)
-    queue = await view.rows("tauraft_locks_queues", under=(view.name,))
-    requests = [await view.row("tauraft_locks_requests", place["key_2"]) for place in queue]
     blocks: list[Block] = []
     if hold is None and await view.row("tauraft_locks_cooling", view.name) is not None:
         seen = {"name": view.name, "token": str(NO_HOLDER)}
+        lost = await view.row("tauraft_locks_lost_holds", view.name)
         blocks += [
             Note("This lock is in its lock_delay. End the delay only if the last holder has stopped.", "warning"),
-            Facts(list(zip(("lost by", "unavailable until"), await _delay(view, view.name), strict=True))),
+            Facts(list(zip(("lost by", "unavailable until"), _delay(lost), strict=True))),
             Form("break", "End the delay", [Field("reason", "Reason")], seen, is_grave=True),
         ]
     elif hold is None:
@@ -139,9 +158,12 @@ async def _one(view: View) -> Sequence[Block]:
             seen = {"name": view.name, "token": str(hold["token"])}
             form = Form("break", "Break this lock", [Field("reason", "Reason")], seen, is_grave=True)
             blocks.append(form)
+    if (last := await view.row("tauraft_locks_breaks", view.name)) is not None:
+        facts = [("broken by", person(last["by"])), ("at", last["at"]), ("reason", last["reason"])]
+        blocks += [Heading("Last break"), Facts([*facts, ("taken from", person(last["holder"]))])]
     blocks += [
         Heading("Waiting, in this order"),
-        _waits([one for one in requests if one is not None]),
+        await _queued(view, under=(view.name,)),
         Later("Previous holders", "history"),
     ]
     return blocks
@@ -152,11 +174,8 @@ async def _history(view: View) -> Sequence[Block]:
 
     Each hold lasts from when its row was written until it was deleted or replaced.
     """
-    changes = await view.sql(
-        "SELECT at, value ->> '$.token', value ->> '$.request.owner', value ->> '$.request.reason' FROM history "
-        f"WHERE view = 'tauraft_locks_holds' AND key = ? ORDER BY revision DESC LIMIT {MOST_HISTORY}",
-        [view.name],
-    )
+    columns = "at, value ->> '$.token', value ->> '$.request.owner', value ->> '$.request.reason'"
+    changes, note = await view.history("tauraft_locks_holds", columns, view.name)
     spans: list[tuple[str, Span]] = []
     until: datetime | None = None
     for at, token, owner, reason in changes:
@@ -171,9 +190,10 @@ async def _history(view: View) -> Sequence[Block]:
         Timeline([span for _, span in reversed(spans)]),
         Grid(
             ("holder", "token", "from", "until", "reason"),
-            [(span.label, int(token), span.start, span.end or "now", span.text) for token, span in spans],
-            empty="This node's history records no holder of this lock.",
+            [(span.label, int(token), span.start, span.end or "still held", span.text) for token, span in spans],
+            empty="The history records no holder of this lock.",
         ),
+        note,
     ]
 
 
@@ -183,13 +203,12 @@ async def break_lock(change: Change) -> str:
     token = await change.submit(
         Break(name, change.form.get("reason", ""), change.who, int(seen) if seen.isdecimal() else None)
     )
+    if token is None:
+        why = "the delay is already over" if seen == str(NO_HOLDER) else f"nobody holds {name!r}"
+        raise Refused("not-held", f"{why}; nothing was done")
     if seen == str(NO_HOLDER):
-        return "No delay was ended, because it is already over." if token is None else "The delay is over."
-    return (
-        f"Nobody holds {name!r}."
-        if token is None
-        else f"The hold with token {token} is broken, and its holder is being notified."
-    )
+        return "The delay is over."
+    return f"The hold with token {token} is broken, and its holder is being notified."
 
 
 PAGE: Final = ConsolePage("locks", "Locks", show, {"break": break_lock})

@@ -32,7 +32,7 @@ def test_a_cell_shows_its_exact_value(cell: Cell, shown: str) -> None:
 
 @pytest.mark.parametrize("part", ["xy", "x\n", b"xy", "€".encode(), b"\xff", [1]])
 def test_a_shortened_cell_ends_with_an_ellipsis(part: str | bytes | list[int]) -> None:
-    assert WRITER.cell(part * LONGEST_CELL).striptags().endswith("…")
+    assert WRITER.cell(part * (LONGEST_CELL + 1)).striptags().endswith("…")
 
 
 @pytest.mark.parametrize(("value", "shown"), [(99.95, "99.95"), (1 / 3, "≈0.333")])
