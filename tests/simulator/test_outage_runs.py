@@ -52,6 +52,12 @@ def test_a_stop_counts_in_full_soon_after_a_step_back_that_the_leader_has_notice
 
 
 @pytest.mark.slow
+def test_a_stop_counts_if_the_restarted_members_hear_a_leader_that_dies_before_it_logs_the_stop() -> None:
+    _, _, loss, _, death, *_ = play_outages(2013, rounds=1).faults
+    assert loss.endswith("lose_quorum") and death.endswith("dies")
+
+
+@pytest.mark.slow
 def test_level_7_holds_the_time_back_and_shows_overdue_data() -> None:
     with pytest.raises(SeedFailed) as failure:
         play_outages(4, events=["sleep"], newest_level=7)

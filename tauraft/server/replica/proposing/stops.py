@@ -28,10 +28,13 @@ class Stops:
         self._term = 0  # the term of the leader from whose time ``_boot_lag_ns`` was last computed, or 0 if none
         self._earlier: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_TERMS)  # earlier terms, each with its last lag
         self._new_term: tuple[int, int] | None = None  # this leader's term and that of its last inherited timestamp
+        self._first_heard_ns = -1  # the first time that this member heard, unless it had led before
 
     def heard(self, term: int, now_ns: int) -> None:
         """Note a leader's time, so that this member can measure the election after it without the wall clock."""
         lag_ns = self._clock.boottime_ns() - now_ns - self._machine.system.stopped_ns
+        if not self._term:
+            self._first_heard_ns = now_ns
         if term > self._term:
             self._earlier.append((self._term, self._boot_lag_ns))
         # A leader that has just woken up has yet to log its sleep, and may not live to do so.
@@ -62,8 +65,17 @@ class Stops:
         missed_ns = (wall_ns - data_ns) - (machine.present_ns - machine.data_ns) if machine.wall_ns else 0
         # A leader that has written no timestamp may not have counted the stop before its own term.
         self._earlier.append((self._term, self._boot_lag_ns))
-        if lags_ns := [lag_ns for of_term, lag_ns in self._earlier if 0 < of_term <= last_term]:
+        lags_ns = [lag_ns for of_term, lag_ns in self._earlier if 0 < of_term <= last_term]
+        if lags_ns and self._has_logged_earlier_stops(now_ns):
             missed_ns = min(missed_ns, boottime_ns - data_ns - lags_ns[-1])
         missed_ns = missed_ns if missed_ns > NOISE_NS and machine.level >= levels.HAS_LANES else 0
         self.total_ns, self._term, self._new_term = machine.system.stopped_ns + missed_ns, term, None
         self._boot_lag_ns, self._wall_lag_ns = boottime_ns - data_ns - missed_ns, wall_ns - data_ns - missed_ns
+
+    def _has_logged_earlier_stops(self, now_ns: int) -> bool:
+        """Return whether the log has every stop from before this member first heard a leader.
+
+        That leader may have outlasted a stop of the others, and died before it could log the stop. A later timestamp
+        rules that out. So does a time that has advanced further than it can without a quorum.
+        """
+        return self._machine.now_ns > self._first_heard_ns or now_ns > self._first_heard_ns + 2 * self._pause_ns
