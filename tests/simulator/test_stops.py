@@ -14,6 +14,7 @@ from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.server.service import command_service, pending_commands
 from tauraft.simulator.world import World, run_world
 from tauraft.testing import SimulatedCluster
+from tauraft_primitives.kv.messages import Count, Keys, Put
 from tests.simulator.chaos.forced import gaps
 
 pytestmark = pytest.mark.untimed
@@ -136,6 +137,42 @@ def test_a_command_with_a_timeout_of_zero_waits_for_the_overdue_timers(monkeypat
         cluster.advance(1)
         assert cluster.world.nodes[cluster.leader].replica.machine.system.passes
         assert client.submit(Seats.stamp(), timeout=0)
+
+
+@pytest.mark.parametrize(
+    ("write", "read", "expected"),
+    [
+        (Seats.reserve("over", 1), Seats.seats(), []),
+        (Put("over", b"", 1), Count(""), 0),
+        (Put("over", b"", 1), Keys(""), ()),
+    ],
+    ids=["plugin", "count", "keys"],
+)
+def test_a_query_waits_for_a_late_entry_that_expires_its_data(write, read, expected):
+    async def story(world, client):
+        async def check():
+            found = await client.query(read, 30)
+            assert getattr(found, "items", found) == expected
+
+        await client.submit(write)
+        async with trio.open_nursery() as nursery:
+            with patch.object(Proposer, "propose", lambda proposer, is_settled: proposer.propose_nothing()):
+                await trio.sleep(1.5)
+                nursery.start_soon(check)
+                await trio.sleep(0.2)
+
+    play(story, 3)
+
+
+def test_a_query_of_other_keys_does_not_wait_for_a_late_expiry():
+    async def story(world, client):
+        await client.submit(Put("over", b"", 1))
+        await client.submit(Put("later", b"", 60))
+        with patch.object(Proposer, "propose", lambda proposer, is_settled: proposer.propose_nothing()):
+            await trio.sleep(1.5)
+            assert (await client.query(Keys("l"), 1)).items == ("later",)
+
+    play(story, 3)
 
 
 async def wait(world):

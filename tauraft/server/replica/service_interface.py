@@ -169,10 +169,11 @@ class ServedReplica(Protocol):
         ``seen_now_ns`` is the latest time that the reading client has seen.
         """
 
-    def answer(self, query: Query[Any], now_ns: int, *, can_wait: bool = False) -> Any:
+    def answer(self, query: Query[Any], now_ns: int, *, can_wait: bool = False, has_lagged: bool = False) -> Any:
         """Run a query's handler on the applied state at time ``now_ns``, and return its result.
 
         Exceptions propagate. With ``can_wait``, ``Behind`` is raised if the query must wait for overdue timers.
+        With ``has_lagged``, only those count that are overdue at the applied time.
         """
 
     def has_overdue_data(self, plugin: str, data_ns: int) -> bool:

@@ -198,7 +198,9 @@ class Requests:
     def _resume_behind(self) -> None:
         replica, behind, self._behind = self._replica, self._behind, []
         for why, waiting in behind:
-            if waiting.end.is_closed or replica.suspension or not replica.has_overdue_data(why.plugin, why.data_ns):
+            is_over = why.enough_ns is not None and why.enough_ns <= replica.applied_now_ns
+            is_over = is_over or not replica.has_overdue_data(why.plugin, why.data_ns)
+            if is_over or waiting.end.is_closed or replica.suspension:
                 self._end_wait(waiting, replica.suspension)
             else:
                 self._behind.append((why, waiting))
@@ -266,7 +268,8 @@ class Requests:
             refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
-            data = encode_direct_answer(query, replica.answer(query, now_ns, can_wait=not is_stale and not has_waited))
+            answer = replica.answer(query, now_ns, can_wait=not is_stale and not has_waited, has_lagged=has_lagged)
+            data = encode_direct_answer(query, answer)
             # Report the time only if the query has seen it, because the client's later queries wait for that time.
             reply = Response(ask.request, index, data, now_ns if replica.time_reads != time_reads else 0)
         except Behind as behind:
@@ -302,7 +305,8 @@ class Requests:
         if not self._shares.try_acquire(end, len(ask.payload)):
             self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
             return
-        again = partial(self._serve, end, ask, has_lagged=has_lagged, has_waited=True)
+        is_for_entry = behind.enough_ns is not None
+        again = partial(self._serve, end, ask, has_lagged=has_lagged or is_for_entry, has_waited=not is_for_entry)
         self._behind.append(
             (behind.with_traceback(None), _Waiting(end, len(ask.payload), again, partial(self.fail, end, ask.request)))
         )

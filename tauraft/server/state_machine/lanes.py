@@ -26,10 +26,13 @@ class DueTimer(NamedTuple):
 
 
 class Behind(Exception):
-    """Raised for a query that must wait until the timers of ``plugin`` have fired up to ``data_ns``."""
+    """Raised for a query that must wait until the timers of ``plugin`` have fired up to ``data_ns``.
 
-    def __init__(self, plugin: str, data_ns: int) -> None:
-        self.plugin, self.data_ns = plugin, data_ns
+    If ``enough_ns`` is set, the wait also ends when an entry with that cluster time has been applied.
+    """
+
+    def __init__(self, plugin: str, data_ns: int, enough_ns: int | None = None) -> None:
+        self.plugin, self.data_ns, self.enough_ns = plugin, data_ns, enough_ns
 
 
 def why_behind(plugin: str) -> PluginSuspended:

@@ -134,6 +134,9 @@ class Runner:
         # The table and the arguments of the ``KeyError`` with which the last failed timer ended, if a table raised it.
         self.missed_key: tuple[str, tuple[Any, ...]] | None = None
         self._query_waits = False  # whether a query is running that can wait for overdue timers
+        # Returns the cluster time up to which such a query must show no data, even if no applied entry has that time yet.
+        self.required_now_ns: Callable[[], int] = lambda: 0
+        self._query_lag_ns = 0  # how far the applied time is behind that time, during such a query
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
         self.on_refused_timer: Callable[[RefusedTimer], object] = lambda refused: None  # also only for logging
@@ -204,16 +207,19 @@ class Runner:
         """
         return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
 
-    def answer(self, query: Query[Any], now_ns: int = 0, *, can_wait: bool = False) -> Any:
+    def answer(self, query: Query[Any], now_ns: int = 0, *, can_wait: bool = False, has_lagged: bool = False) -> Any:
         """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry.
 
-        With ``can_wait``, raise ``Behind`` instead of showing data whose time is over.
+        With ``can_wait``, raise ``Behind`` instead of showing data whose time is over. With ``has_lagged``, the query
+        has waited for a recent entry already, so only the applied time counts.
         """
         self._query_waits = can_wait
+        if can_wait and not has_lagged and self.system.data_timers.rows:
+            self._query_lag_ns = max(0, self.required_now_ns() - self.now_ns)
         try:
             return self._answer(query, now_ns)
         finally:
-            self._query_waits = False
+            self._query_waits, self._query_lag_ns = False, 0
 
     def _answer(self, query: Query[Any], now_ns: int) -> Any:
         fsm = self.wake(query.fsm)
@@ -258,8 +264,21 @@ class Runner:
         if (self._has_caller and self.lanes.must_wait(name)) or self._overtakes_timer_of(name):
             self._is_postponed, self.awaited_lane = True, name
             raise why_behind(name)
-        if self._query_waits and not self.tables.in_scope and self.lanes.has_overdue_data(name, self.data_ns):
-            raise Behind(name, self.data_ns)
+        if self._query_waits and not self.tables.in_scope and self.lanes.has_overdue_data(name, self.required_data_ns):
+            raise Behind(name, self.required_data_ns)
+
+    @property
+    def required_data_ns(self) -> int:
+        """The time on the data clock up to which the running query must show no data."""
+        return self.data_ns + self._query_lag_ns
+
+    def confirm_overdue(self, name: str, is_overdue_at: Callable[[int], bool]) -> bool:
+        """Return whether a query's data is overdue. Raises ``Behind`` if no applied entry confirms that yet."""
+        if not is_overdue_at(self.required_data_ns):
+            return False
+        if self._query_lag_ns and not is_overdue_at(self.data_ns):
+            raise Behind(name, self.required_data_ns, self.now_ns + self._query_lag_ns)
+        return True
 
     def _overtakes_timer_of(self, name: str) -> bool:
         """Return whether the running timer is another plugin's, and ``name`` has an earlier one that has yet to fire."""

@@ -165,7 +165,7 @@ class MachineReplica:
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return self.machine.now_of_reads_ns(self.clock())
 
-    def answer(self, query: Query[Any], now_ns: int, *, can_wait=False) -> Any:
+    def answer(self, query: Query[Any], now_ns: int, *, can_wait=False, has_lagged=False) -> Any:
         return self.machine.answer(query, now_ns)
 
     def decode(self, payload: bytes) -> Message[Any]:

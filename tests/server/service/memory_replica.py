@@ -287,7 +287,7 @@ class MemoryReplica:
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())
 
-    def answer(self, query: Query[Any], now_ns: int, *, can_wait=False) -> Any:
+    def answer(self, query: Query[Any], now_ns: int, *, can_wait=False, has_lagged=False) -> Any:
         assert isinstance(query, Count)
         return self.counts.get(query.name, 0)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 from datetime import UTC, timedelta
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
@@ -329,13 +330,15 @@ class AnswerContext:
 
     def has_passed(self, data_ns: int, *, at_revision: int | None = None) -> bool:
         machine = self._machine
-        return data_ns <= (machine.data_ns if at_revision is None else machine.change_log.data_ns_at(at_revision))
+        if at_revision is not None:
+            return data_ns <= machine.change_log.data_ns_at(at_revision)
+        return machine.confirm_overdue(self._fsm, data_ns.__le__)
 
     def is_overdue(self, key: str | None = None) -> bool:
         machine = self._machine
         if key is None:
-            return machine.lanes.has_overdue_data(self._fsm, machine.data_ns)
-        return _is_overdue(machine, self._fsm, key, machine.data_ns)
+            return machine.confirm_overdue(self._fsm, partial(machine.lanes.has_overdue_data, self._fsm))
+        return machine.confirm_overdue(self._fsm, partial(_is_overdue, machine, self._fsm, key))
 
     def wait_for_timers(self) -> None:
         self._machine.wait_for_timers(self._fsm)
