@@ -58,6 +58,11 @@ def test_a_stop_counts_if_the_restarted_members_hear_a_leader_that_dies_before_i
 
 
 @pytest.mark.slow
+def test_a_lost_quorum_counts_in_full_if_a_follower_of_the_old_leader_is_elected() -> None:
+    assert play_outages(2090, rounds=1).faults[0].endswith("lose_quorum")
+
+
+@pytest.mark.slow
 def test_level_7_holds_the_time_back_and_shows_overdue_data() -> None:
     with pytest.raises(SeedFailed) as failure:
         play_outages(4, events=["sleep"], newest_level=7)

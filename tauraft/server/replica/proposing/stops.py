@@ -15,6 +15,7 @@ from tauraft.server.replica.clock import WALL_BOUND_NS, Clock
 from tauraft.server.state_machine import Machine, levels
 
 NOISE_NS: Final = 2_000_000  # the clocks are not read at the same instant
+DRIFT_PERCENT: Final = 2  # twice as much as the rates of two clocks may differ
 REMEMBERED_TERMS: Final = 8  # more leaders than this hardly fail in a row before their first entry
 
 
@@ -29,18 +30,22 @@ class Stops:
         self._earlier: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_TERMS)  # earlier terms, each with its last lag
         self._new_term: tuple[int, int] | None = None  # this leader's term and that of its last inherited timestamp
         self._first_heard_ns = -1  # the first time that this member heard, unless it had led before
+        self._heard_at_ns = 0  # the boot time at which it last heard one
 
     def heard(self, term: int, now_ns: int) -> None:
         """Note a leader's time, so that this member can measure the election after it without the wall clock."""
-        lag_ns = self._clock.boottime_ns() - now_ns - self._machine.system.stopped_ns
-        if not self._term:
-            self._first_heard_ns = now_ns
+        boottime_ns = self._clock.boottime_ns()
+        lag_ns = boottime_ns - now_ns - self._machine.system.stopped_ns
         if term > self._term:
             self._earlier.append((self._term, self._boot_lag_ns))
-        # A leader that has just woken up has yet to log its sleep, and may not live to do so.
-        if not self._term or lag_ns < self._boot_lag_ns + self._pause_ns:
-            self._boot_lag_ns = lag_ns
-        self._term = max(self._term, term)
+        # A leader that has just woken up, or has lost its quorum, has yet to log the time that it has missed, and may
+        # not live to do so. The lag therefore grows only as fast as two clocks can drift apart.
+        if not self._term:
+            self._first_heard_ns, self._boot_lag_ns = now_ns, lag_ns
+        elif lag_ns < self._boot_lag_ns + self._pause_ns:
+            drift_ns = (boottime_ns - self._heard_at_ns) * DRIFT_PERCENT // 100
+            self._boot_lag_ns = min(lag_ns, self._boot_lag_ns + drift_ns)
+        self._term, self._heard_at_ns = max(self._term, term), boottime_ns
 
     def begin_term(self, term: int, term_of_last_timestamp: int) -> None:
         self._new_term = term, term_of_last_timestamp
