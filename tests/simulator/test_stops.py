@@ -57,7 +57,7 @@ async def stop_and_lose_the_first_leader(world: World, length_s: float) -> None:
     with patch.object(Proposer, "propose", lambda proposer, is_settled: proposer.propose_nothing()):
         await gaps.stop(world, length_s)
         leader = await world.wait_for_leader()
-        await trio.sleep(1)  # the others hear its time, which lacks the stop
+        await trio.sleep(3 * world.timing.election_s)  # the others keep hearing its time, which lacks the stop
         await leader.kill()
 
 
