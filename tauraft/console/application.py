@@ -28,7 +28,7 @@ from tauraft.console.frame import FILES, contents, door, framed, moment_of, noti
 from tauraft.console.html import ROOT, Location, Writer, unquoted
 from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
-from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
+from tauraft.console.page import Answers, Change, ConsolePage, Reach, View, available_history
 from tauraft.errors import TauraftError, public_text
 from tauraft.hookspecs.plugin_finder import described
 from tauraft.types import Status
@@ -165,8 +165,7 @@ class Console:
         oldest = location.now
         if location.parameters.get("at"):
             try:
-                [(found,)] = await self._reach("sql", "SELECT min(at) FROM history", consistency="stale")
-                oldest = found or oldest
+                oldest = (await available_history(self._reach, "FROM history LIMIT 0")).since_time or oldest
             except TauraftError as error:
                 _log.info(
                     "%s: the console could not determine how far back the history goes: %s", self._namespace, error

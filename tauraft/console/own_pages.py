@@ -218,10 +218,10 @@ async def _timers(view: View) -> Sequence[Block]:
 
 
 async def _history(view: View, table: TableInfo) -> Sequence[Block]:
-    found, note = await view.history(table.name, "revision, at, key, value")
+    found, note = await view.history(table.name, "key, value")
     blobs = {name for name, kind in table.columns if kind == "BLOB"}
     changes = [(*rest, "removed" if row is None else _readable_row(row, blobs)) for *rest, row in found]
-    return [Grid(("revision", "at", "key", "new row"), changes), note]
+    return [note, Grid(("revision", "at", "command", "sender", "key", "new row"), changes)]
 
 
 def _readable_row(row: str, blobs: set[str]) -> str:

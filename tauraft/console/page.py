@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -15,7 +16,7 @@ import anyio.to_thread
 from tauraft.console.blocks import Block, Cell, Grid, Note
 from tauraft.console.numbers import Numbers
 from tauraft.console.past import Past, is_key
-from tauraft.errors import InvalidArgument
+from tauraft.errors import Compacted, InvalidArgument, TooLarge
 from tauraft.fsm import Command
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_KEY_BYTES, MAX_NAME_BYTES
 from tauraft.types import Owner, Rows, TableInfo
@@ -24,6 +25,7 @@ R = TypeVar("R")
 PAGE_ROWS: Final = 50
 LONGEST: Final = MAX_NAME_BYTES  # longer values in a listing are truncated, so a link to a name is never affected
 MOST_CHANGES: Final = 200
+_MOST_LARGE_CHANGES: Final = 3  # one SQL result can hold four values of the largest size
 _DIGITS: Final = 9  # the most digits of a cursor when paging through a past state
 
 
@@ -177,19 +179,27 @@ class View:
             await past.preload(tables)
 
     async def history(self, table: str, columns: str, key: str | None = None) -> tuple[list[Any], Note]:
-        """Return the latest changes of a table or of one of its keys, newest first, and a note on what they cover.
+        """Return the latest changes of a table or of one of its keys, newest first, and a note on the period they cover.
 
-        ``columns`` is the SELECT list of a query on the SQL view ``history``.
+        Each change is a tuple of its revision, time, command and sender, followed by ``columns``, which is a SELECT
+        list for the SQL view ``history``.
         """
         wanted = {"view": table} | ({} if key is None else {"key": key})
         where = " AND ".join(f"{column} = ?" for column in wanted)
-        query = f"SELECT {columns} FROM history WHERE {where} ORDER BY revision DESC LIMIT {MOST_CHANGES + 1}"
-        found = await self.sql(query, list(wanted.values()))
-        if len(found) > MOST_CHANGES:
-            return list(found[:MOST_CHANGES]), Note(
-                f"Only the latest {MOST_CHANGES} changes are shown.", advice="To see earlier ones, choose History."
-            )
-        return list(found), Note("These are the changes that this node's history records.")
+        query = f"SELECT revision, at, command, sender, {columns} FROM history WHERE {where} ORDER BY revision DESC"
+        most = MOST_CHANGES
+        try:
+            found = await available_history(self.reach, f"{query} LIMIT {most + 1}", [*wanted.values()], self.at)
+        except TooLarge:
+            most = _MOST_LARGE_CHANGES
+            found = await available_history(self.reach, f"{query} LIMIT {most + 1}", [*wanted.values()], self.at)
+        changes = [(*row[:3], _sender(row[3]), *row[4:]) for row in found[:most]]
+        if len(found) > most:
+            text = f"Only the latest {most} changes are shown, from {changes[-1][1]:%Y-%m-%d %H:%M:%S} UTC on."
+            return changes, Note(text, advice="To see earlier ones, choose an earlier time with History.")
+        if found.since_time is None:
+            return changes, Note("The history has only just begun, so earlier changes are not shown.")
+        return changes, Note(f"The history begins at {found.since_time:%Y-%m-%d %H:%M:%S} UTC.")
 
     async def sql(self, query: str, parameters: Sequence[Any] = ()) -> Rows:
         """Run an SQL query, like ``cluster.sql``.
@@ -289,6 +299,26 @@ class ConsolePage:
     is_open: bool = False
     follows: bool = True
     summary: Callable[[View], Awaitable[Sequence[tuple[str, Cell]]]] | None = None
+
+
+async def available_history(
+    reach: Reach, query: str, parameters: Sequence[Any] = (), at: datetime | None = None
+) -> Rows:
+    """Run a query that reads ``history``. If some changes are unavailable, read only those that follow them."""
+    ask = partial(reach, "sql", query, parameters, consistency="stale", as_of=at)
+    try:
+        found: Rows = await ask()
+    except Compacted as error:
+        found = await ask(since=error.oldest)
+    return found
+
+
+def _sender(text: str | None) -> str | None:
+    """Describe the sender of a change. A timer has none, and a caller over HTTP has no process."""
+    if text is None:
+        return None
+    sender = Owner(**{name: value for name, value in json.loads(text).items() if value is not None})
+    return str(sender) if sender.host else sender.label or sender.peer_id
 
 
 def _bound(longest: int | None) -> int | None:

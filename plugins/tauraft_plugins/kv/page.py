@@ -48,9 +48,9 @@ async def _history(view: View) -> Sequence[Block]:
     # The history stores bytes as escaped text, or in base64 if they are large.
     held = "(value ->> 'value')"
     stored = rf"CASE WHEN starts_with({held}, '\b64:') THEN from_base64(substr({held}, 6)) ELSE {held}::BLOB END"
-    changes, note = await view.history("tauraft_kv_kv", f"revision, at, ({stored})[:{LONGEST_EARLIER + 1}]", view.name)
+    changes, note = await view.history("tauraft_kv_kv", f"({stored})[:{LONGEST_EARLIER + 1}]", view.name)
     rows = [(*when, "deleted" if value is None else cut(value, LONGEST_EARLIER)) for *when, value in changes]
-    return [Grid(("revision", "at", "value"), rows), note]
+    return [note, Grid(("revision", "at", "command", "sender", "value"), rows)]
 
 
 PAGE: Final = ConsolePage("kv", "Keys", show)

@@ -170,30 +170,26 @@ async def _one(view: View) -> Sequence[Block]:
 
 
 async def _history(view: View) -> Sequence[Block]:
-    """Show a lock's previous holders.
-
-    Each hold lasts from when its row was written until it was deleted or replaced.
-    """
-    columns = "at, value ->> '$.token', value ->> '$.request.owner', value ->> '$.request.reason'"
-    changes, note = await view.history("tauraft_locks_holds", columns, view.name)
-    spans: list[tuple[str, Span]] = []
+    """Show a lock's holders, and the changes of its row. Each hold lasts until its row is deleted or replaced."""
+    changes, note = await view.history("tauraft_locks_holds", "value", view.name)
+    rows = [(at, None if value is None else json.loads(value)) for _, at, _, _, value in changes]
+    # A hold that is older than the history has no change in it.
+    rows = rows or [(None, await view.row("tauraft_locks_holds", view.name))]
+    spans: dict[int, Span] = {}  # by token
     until: datetime | None = None
-    for at, token, owner, reason in changes:
-        if token is not None:
-            span = Span(person(json.loads(owner)), at, until, reason or "")
-            if spans and spans[-1][0] == token:
-                spans[-1] = token, Span(span.label, at, spans[-1][1].end, span.text)  # the same hold, renewed
-            else:
-                spans.append((token, span))
+    for at, hold in rows:
+        if hold is not None:
+            request = hold["request"]
+            span = Span(person(request["owner"]), instant(hold["since_ns"]), until, request["reason"] or "")
+            spans.setdefault(hold["token"], span)  # a renewal or a break writes the row of the same hold again
         until = at
+    holders = [(span.label, token, span.start, span.end or "still held", span.text) for token, span in spans.items()]
+    causes = [(*change[:-1], hold and hold["token"]) for change, (_, hold) in zip(changes, rows, strict=False)]
     return [
-        Timeline([span for _, span in reversed(spans)]),
-        Grid(
-            ("holder", "token", "from", "until", "reason"),
-            [(span.label, int(token), span.start, span.end or "still held", span.text) for token, span in spans],
-            empty="The history records no holder of this lock.",
-        ),
         note,
+        Timeline(list(reversed(spans.values()))),
+        Grid(("holder", "token", "from", "until", "reason"), holders, empty="The history records no holder."),
+        *([Grid(("revision", "at", "command", "sender", "token afterwards"), causes)] if causes else []),
     ]
 
 

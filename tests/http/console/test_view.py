@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from threading import Thread
 from typing import Any
@@ -113,7 +115,7 @@ def test_a_loop_over_the_rows_of_a_small_table_in_the_past_needs_two_queries(clu
     assert (anyio.run(read), view.reach.queries) == (IDS, 2)
 
 
-def test_large_values_can_be_listed_in_the_past(cluster: tauraft.Cluster) -> None:
+def test_large_values_can_be_listed_in_the_past_and_as_changes(operator: Visitor, cluster: tauraft.Cluster) -> None:
     for number in range(9):
         cluster.kv.put(f"large/{number}", b"x" * 1_000_000)
 
@@ -122,6 +124,8 @@ def test_large_values_can_be_listed_in_the_past(cluster: tauraft.Cluster) -> Non
 
     view = view_of(cluster, is_past=True)
     assert anyio.run(read) == [9, 9]
+    text = operator.see("tables", name="tauraft_kv_kv", part="history")
+    assert text.count(">large/") == 3 and "Only the latest 3 changes" in text
 
 
 def test_a_page_that_offers_no_next_page_says_that_there_are_more_rows(operator: Visitor) -> None:
@@ -147,6 +151,52 @@ def test_a_truncated_history_says_so(operator: Visitor, cluster: tauraft.Cluster
         cluster.kv.put("often", str(number))
     cluster.sql("SELECT 1")
     assert f"Only the latest {MOST_CHANGES} changes" in operator.see("kv", name="often", part="history")
+
+
+def test_a_timeline_names_the_command_and_the_sender_of_each_change(
+    operator: Visitor, cluster: tauraft.Cluster
+) -> None:
+    with tauraft.Client("/raft/view", data_dir=cluster.options.data_dir, label="billing") as client:
+        client.kv.put("price", b"1")
+        client.lock("price").acquire().release()
+    cluster.sql("SELECT 1")
+    for page, name, commands in (
+        ("kv", "price", ["tauraft.kv/Put"]),
+        ("tables", "tauraft_kv_kv", ["tauraft.kv/Put"]),
+        ("locks", "price", ["tauraft.locks/Release", "tauraft.locks/Acquire"]),
+    ):
+        text = operator.see(page, name=name, part="history")
+        assert re.findall(r'"command">([^<]+)</td><td data-label="sender">billing@', text) == commands
+
+
+def test_a_history_that_starts_late_says_when_and_still_shows_the_holder() -> None:
+    with (
+        tauraft.Cluster("/raft/late", storage="memory", timeout=60, session_ttl=600) as cluster,
+        tauraft.http.serve(cluster, "127.0.0.1:0") as server,
+    ):
+        cluster.lock("old", reason="taken early").acquire()
+        reader = Visitor(server.address, cluster)
+        cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first SQL query on
+        cluster.kv.put("first", b"")
+        [(start,)] = cluster.sql("SELECT min(at) FROM history")
+        text = reader.see("locks", name="old", part="history")
+        assert f"The history begins at {start:%Y-%m-%d %H:%M:%S} UTC." in text
+        assert "taken early" in text and "still held" in text
+        wait_until(lambda: time.time() > start.timestamp() + 1, "a whole second has passed", timeout_s=30)
+        assert f'min="{int(start.timestamp()) + 1}"' in reader.see("locks", at=str(time.time()))
+
+
+def test_a_timeline_starts_after_changes_that_no_member_can_supply(cluster: tauraft.Cluster) -> None:
+    class WithGap(Reach):
+        async def __call__(self, method: str, /, *arguments: Any, **options: Any) -> Any:
+            if "since" not in options:
+                raise tauraft.Compacted("history lacks changes", oldest=lost)
+            return await super().__call__(method, *arguments, **options)
+
+    lost, kept = (cluster.kv.put("gap", value) for value in "12")
+    view = replace(view_of(cluster, is_past=False), reach=WithGap(cluster))
+    [(revision, at, *_)], note = anyio.run(view.history, "tauraft_kv_kv", "value", "gap")
+    assert (revision, note.text) == (kept, f"The history begins at {at:%Y-%m-%d %H:%M:%S} UTC.")
 
 
 def test_a_plot_of_the_past_has_no_later_samples() -> None:
