@@ -358,7 +358,7 @@ class Rows(Sequence[tuple[Any, ...]]):
     def to_arrow(self) -> pyarrow.Table:
         """Convert the rows to an Arrow table, for use with ``to_arrow().to_pandas()`` or ``polars.from_arrow(...)``.
 
-        Times are in UTC. Raises ``ModuleNotFoundError`` unless the extra ``arrow`` is installed.
+        Times with a zone are in UTC. Raises ``ModuleNotFoundError`` unless the extra ``arrow`` is installed.
 
         Columns keep their types even if there are no rows. ``HUGEINT`` becomes ``decimal256``, and ``UUID`` and
         ``JSON`` become strings.

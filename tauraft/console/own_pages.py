@@ -237,13 +237,12 @@ def _readable_row(row: str, blobs: set[str]) -> str:
 
 
 def _readable_blob(field: object) -> object:
-    """Decode the history's two forms of bytes (see ``tauraft.server.sql.columns``), unless the bytes are not UTF-8."""
+    """Decode the history's two forms of bytes (see ``tauraft.server.sql.json_text``), unless the bytes are not UTF-8."""
     if isinstance(field, str):
         with suppress(ValueError):
             if field.startswith(r"\b64:"):
                 return b64decode(field.removeprefix(r"\b64:")).decode()
-            if field.startswith(r"\x"):
-                return bytes.fromhex(field.replace(r"\x", "")).decode()
+            return field.encode("ascii").decode("unicode_escape").encode("latin-1").decode()
     return field
 
 
@@ -276,8 +275,8 @@ async def show_sql(view: View) -> Sequence[Block]:
 
 
 def _plotted(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Plot | None:
-    """Plot a query's numeric columns against its first column, if that holds timestamps. Otherwise return None."""
-    if len(rows) < 2 or not all(isinstance(row[0], datetime) for row in rows):
+    """Plot a query's numeric columns against its first column, if that holds times with a zone. Otherwise return None."""
+    if len(rows) < 2 or not all(isinstance(row[0], datetime) and row[0].tzinfo for row in rows):
         return None
     ordered = sorted(rows, key=lambda row: row[0])  # type: ignore[arg-type,return-value]
     lines = {

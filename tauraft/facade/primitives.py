@@ -912,6 +912,7 @@ class AsyncPrimitives(AsyncWith):
             "parameters": argument_to_wire(tuple(parameters), "parameters"),
             "as_of": to_wire(as_of),
             "since": to_wire(_check_since(since)),
+            "naive_times": True,
             "timeout": self._caller.timeout if seconds is None else seconds,
             "stale": self._caller.only_reads or consistency == "stale",
         }

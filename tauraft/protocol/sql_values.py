@@ -1,8 +1,7 @@
 """Encodes SQL parameters and result values for the wire.
 
 msgpack natively supports None, booleans, 64-bit numbers, text, bytes and lists. Any other value is sent as a map whose
-only key names its type, such as ``{"time": ...}``. A datetime without a time zone is taken to be in UTC. Clients import
-this module, so it must not depend on DuckDB.
+only key names its type, such as ``{"time": ...}``. Clients import this module, so it must not depend on DuckDB.
 """
 
 from __future__ import annotations
@@ -25,22 +24,27 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
-def to_wire(value: Any) -> Any:
-    """Convert a SQL value to a form that msgpack can encode. Raises ``TypeError`` for an unsupported type."""
+def to_wire(value: Any, keeps_naive: bool = False) -> Any:
+    """Convert a SQL value to a form that msgpack can encode. Raises ``TypeError`` for an unsupported type.
+
+    A datetime without a time zone is taken to be in UTC, unless ``keeps_naive`` is set.
+    """
     kind = type(value)
     if kind in _PLAIN:
         return value
     if kind is int:
         return value if -(1 << 63) <= value < 1 << 63 else {"int": str(value)}
     if kind is list or kind is tuple:
-        return [to_wire(item) for item in value]
+        return [to_wire(item, keeps_naive) for item in value]
     if isinstance(value, datetime):
+        if keeps_naive and value.tzinfo is None:
+            return {"naive": value.isoformat()}
         aware = value if value.tzinfo is not None else value.replace(tzinfo=UTC)
         return {"datetime": (aware - _EPOCH) // _MICROSECOND}
     if isinstance(value, timedelta):
         return {"timedelta": to_wire(value // _MICROSECOND)}
     if isinstance(value, Mapping):
-        return {"map": [[to_wire(key), to_wire(item)] for key, item in value.items()]}
+        return {"map": [[to_wire(key, keeps_naive), to_wire(item, keeps_naive)] for key, item in value.items()]}
     for name, (type_, _) in _as_text().items():
         if isinstance(value, type_):
             return {name: str(value)}
@@ -83,6 +87,8 @@ def from_wire(value: Any) -> Any:
     match kind:
         case "datetime":
             return _EPOCH + timedelta(microseconds=told)
+        case "naive":
+            return datetime.fromisoformat(told)
         case "timedelta":
             return timedelta(microseconds=from_wire(told))
         case "map":
@@ -104,10 +110,15 @@ def _as_text() -> Mapping[str, tuple[type, Callable[[str], Any]]]:
     }
 
 
-def pack_rows(rows: Sequence[Sequence[Any]]) -> bytes:
-    packed: bytes = msgpack.packb([[to_wire(cell) for cell in row] for row in rows])
+def pack_rows(rows: Sequence[Sequence[Any]], *, keeps_naive: bool = False) -> bytes:
+    packed: bytes = msgpack.packb([[to_wire(cell, keeps_naive) for cell in row] for row in rows])
     return packed
 
 
 def unpack_rows(data: bytes) -> list[tuple[Any, ...]]:
     return [tuple([from_wire(cell) for cell in row]) for row in msgpack.unpackb(data, strict_map_key=False)]
+
+
+def without_naive_times(data: bytes) -> bytes:
+    """Convert packed rows for a client of 0.11.0, which cannot decode a datetime without a time zone."""
+    return pack_rows(unpack_rows(data)) if msgpack.packb("naive") in data else data

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 _DECIMAL: Final = re.compile(r"DECIMAL\((\d+),(\d+)\)")
 _HUGE: Final = frozenset({"HUGEINT", "UHUGEINT"})
-# Timestamps without a time zone are in UTC, as everywhere in tauraft.
 _TYPES: Final[Mapping[str, Callable[[Any], Any]]] = {
     "BOOLEAN": lambda pa: pa.bool_(),
     "TINYINT": lambda pa: pa.int8(),
@@ -42,7 +41,7 @@ _TYPES: Final[Mapping[str, Callable[[Any], Any]]] = {
     "BLOB": lambda pa: pa.binary(),
     "DATE": lambda pa: pa.date32(),
     "TIME": lambda pa: pa.time64("us"),
-    "TIMESTAMP": lambda pa: pa.timestamp("us", "UTC"),
+    "TIMESTAMP": lambda pa: pa.timestamp("us"),
     "TIMESTAMP WITH TIME ZONE": lambda pa: pa.timestamp("us", "UTC"),
     "INTERVAL": lambda pa: pa.duration("us"),
 }
@@ -70,6 +69,8 @@ def _array(pa: Any, kind: str, values: list[Any]) -> Any:
         values = [None if value is None else Decimal(value) for value in values]
     elif "UUID" in kind:
         values = list(map(_uuids_as_text, values))
+    elif kind == "TIMESTAMP" and any(value is not None and value.tzinfo for value in values):
+        kind = "TIMESTAMP WITH TIME ZONE"  # a member of 0.11.0 reports both types as TIMESTAMP
     if kind.startswith("MAP(") and not kind.endswith("]"):
         return _map(pa, values)
     if decimal := _DECIMAL.fullmatch(kind):

@@ -59,7 +59,7 @@ PLAIN = {
     "'c0ffee00-0000-4000-8000-000000000000'::UUID": (pa.string(), str(uuid.UUID(int=0xC0FFEE00 << 96 | 4 << 76 | 8 << 60))),
     "DATE '2026-01-27'": (pa.date32(), date(2026, 1, 27)),
     "TIME '10:00'": (pa.time64("us"), time(10)),
-    "TIMESTAMP '2026-01-27 14:03'": (pa.timestamp("us", "UTC"), datetime(2026, 1, 27, 14, 3, tzinfo=UTC)),
+    "TIMESTAMP '2026-01-27 14:03'": (pa.timestamp("us"), datetime(2026, 1, 27, 14, 3)),
     "TIMESTAMPTZ '2026-01-27 14:03+00'": (pa.timestamp("us", "UTC"), datetime(2026, 1, 27, 14, 3, tzinfo=UTC)),
     "INTERVAL 3 HOURS": (pa.duration("us"), timedelta(hours=3)),
     "NULL": (pa.null(), None),

@@ -162,3 +162,10 @@ def test_snapshot_returns_after_the_snapshot_is_on_disk(tmp_path: Path, monkeypa
         index = cluster.snapshot()
         assert index == cluster.status().applied_index
         assert list(tmp_path.rglob(f"{index:020d}-*/manifest"))
+
+
+@pytest.mark.slow
+def test_a_local_time_reaches_the_caller_without_a_zone(cluster: tauraft.Cluster) -> None:
+    moment = datetime(2026, 1, 5, 13, tzinfo=UTC)
+    found = cluster.sql("SELECT $1, $1 AT TIME ZONE 'Europe/Berlin'", [moment])
+    assert found.rows == ((moment, datetime(2026, 1, 5, 14)),)

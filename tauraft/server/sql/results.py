@@ -2,34 +2,63 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from tauraft.errors import Refused, TooLarge
 from tauraft.limits import MAX_RESULT_BYTES
 from tauraft.protocol.sql_values import pack_rows
-from tauraft.server.sql.columns import identifier
+from tauraft.server.sql.json_inputs import refuse_blobs_as_json
 
 if TYPE_CHECKING:
     import duckdb
 
 MAX_ROWS = 100_000
 _CHUNK_ROWS = 500
+_ZONED = "TIMESTAMP WITH TIME ZONE"
+
+Chunk = Sequence[Sequence[Any]]
 
 
 def fetch(
     cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]
 ) -> tuple[tuple[str, ...], tuple[str, ...], tuple[bytes, ...]]:
     """Run the query, and return the names and the types of its columns, and its rows in packed chunks."""
-    cursor.execute(_with_zoneless_times(cursor, query, parameters), parameters)
-    described = cursor.description or ()
+    import duckdb
+
+    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
+        return _fetch_unzoned(cursor, query, parameters)
+    select = _without_semicolons(query)
+    described = cursor.execute(f"DESCRIBE FROM ({select}\n)", parameters).fetchall()
+    refuse_blobs_as_json(cursor, select, parameters)
+    columns, types = tuple(column[0] for column in described), tuple(column[1] for column in described)
+    if not any(_ZONED in kind for kind in types):
+        return _fetch_unzoned(cursor, query, parameters)
+    return columns, types, _packed(_zoned_chunks(cursor, select, parameters, types))
+
+
+def _fetch_unzoned(
+    cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]
+) -> tuple[tuple[str, ...], tuple[str, ...], tuple[bytes, ...]]:
+    described = cursor.execute(query, parameters).description or ()
     columns, types = tuple(column[0] for column in described), tuple(str(column[1]) for column in described)
-    chunks, rows, size = [], 0, 0
+    return columns, types, _packed(_chunks(cursor))
+
+
+def _chunks(cursor: duckdb.DuckDBPyConnection) -> Iterator[Chunk]:
     while chunk := cursor.fetchmany(_CHUNK_ROWS):
+        yield chunk
+
+
+def _packed(chunks: Iterable[Chunk]) -> tuple[bytes, ...]:
+    found, rows, size = [], 0, 0
+    for chunk in chunks:
         try:
-            packed = pack_rows(chunk)
+            packed = pack_rows(chunk, keeps_naive=True)
         except TypeError as error:
             raise Refused("sql", f"{error}; cast it to VARCHAR") from error
-        chunks.append(packed)
+        found.append(packed)
         rows += len(chunk)
         size += len(packed)
         if rows > MAX_ROWS or size > MAX_RESULT_BYTES:
@@ -38,32 +67,43 @@ def fetch(
                 "add LIMIT, or aggregate in SQL",
                 option="query",
             )
-    return columns, types, tuple(chunks)
+    return tuple(found)
 
 
-def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]) -> str:
-    """Rewrite the query so that it returns TIMESTAMP instead of TIMESTAMPTZ columns.
+def _zoned_chunks(
+    cursor: duckdb.DuckDBPyConnection, select: str, parameters: list[Any], types: Sequence[str]
+) -> Iterator[Chunk]:
+    """Run a query whose result has TIMESTAMPTZ values, and yield its rows with those as datetimes in UTC.
 
-    DuckDB would need pytz to return a TIMESTAMPTZ to Python. No information is lost, because the session's time zone is
-    UTC.
+    DuckDB would need pytz to return a TIMESTAMPTZ to Python, so each is cast to a TIMESTAMP in the session's zone, which
+    is UTC. A struct may also hold a real TIMESTAMP, which must stay naive. To tell them apart, such a column is fetched
+    a second time, with text in the place of each TIMESTAMPTZ.
     """
-    import duckdb
+    names = [f"c{place}" for place in range(len(types))]
+    zoned = [place for place, kind in enumerate(types) if _ZONED in kind]
+    selected = names.copy()
+    for place in zoned:
+        selected[place] = f"CAST({names[place]} AS {types[place].replace(_ZONED, 'TIMESTAMP')})"
+        is_nested = types[place] != _ZONED
+        selected.append(f"CAST({names[place]} AS {types[place].replace(_ZONED, 'VARCHAR')})" if is_nested else "''")
+    cursor.execute(f"SELECT {', '.join(selected)} FROM ({select}\n) AS q({', '.join(names)})", parameters)
+    for chunk in _chunks(cursor):
+        rows = [list(row[: len(types)]) for row in chunk]
+        for row, fetched in zip(rows, chunk, strict=True):
+            for place, twin in zip(zoned, fetched[len(types) :], strict=True):
+                row[place] = _in_utc(row[place], twin)
+        yield rows
 
-    zoned = "TIMESTAMP WITH TIME ZONE"
-    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
-        return query
-    inner = _without_semicolons(query)
-    described = cursor.execute(f"DESCRIBE FROM ({inner}\n)", parameters).fetchall()
-    if not any(zoned in kind for _, kind, *_ in described):
-        return query
-    casts = ", ".join(
-        f"CAST(c{place} AS {kind.replace(zoned, 'TIMESTAMP')}) AS {identifier(name)}"
-        if zoned in kind
-        else f"c{place} AS {identifier(name)}"
-        for place, (name, kind, *_) in enumerate(described)
-    )
-    names = ", ".join(f"c{place}" for place in range(len(described)))
-    return f"SELECT {casts} FROM ({inner}\n) AS q({names})"
+
+def _in_utc(value: Any, twin: Any) -> Any:
+    """Label each datetime in ``value`` as UTC if ``twin`` has text in its place."""
+    if isinstance(value, datetime):
+        return value.replace(tzinfo=UTC) if isinstance(twin, str) else value
+    if isinstance(value, list | tuple):
+        return tuple(map(_in_utc, value, twin))
+    if isinstance(value, dict):
+        return dict(map(_in_utc, value.items(), twin.items()))
+    return value
 
 
 def _without_semicolons(query: str) -> str:

@@ -21,6 +21,7 @@ WRITER = Writer(Location("sql", {}, False, NOW))
         (1234.56, "1234.56"),
         (30.0, "30"),
         (1e23, "1e+23"),
+        (datetime(2026, 1, 5, 14), "2026-01-05 14:00:00"),
         ("café\xa0:\t2".encode(), "<code>café\xa0:\t2</code>"),
         (b"caf\xe9", '<code class="hex">63 61 66 e9</code>'),
         (b"\x00\n", '<code class="hex">00 0a</code>'),

@@ -11,7 +11,7 @@ import trio
 from tauraft.errors import Compacted, InvalidCommand, NoLeader, TauraftError, Unavailable
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.protocol import FORWARDED
-from tauraft.protocol.sql_values import from_wire, to_wire
+from tauraft.protocol.sql_values import from_wire, to_wire, without_naive_times
 from tauraft.server.administration.forwarding import NO_ANSWER
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.past.survey import ANSWER_TIMEOUT_S, Reports, Survey
@@ -39,7 +39,7 @@ class Queries:
             await self._catch_up(seconds)
         self._replica.machine.must_have_rows()
         try:
-            return await self._run_here(question, seconds)
+            return await self._run_here(question, arguments, seconds)
         except Compacted as error:
             if FORWARDED in arguments:
                 raise
@@ -70,12 +70,12 @@ class Queries:
         behind = machine.lanes.behind(machine.wall_ns, machine.data_ns)
         await wait_for_timers(self._replica, behind, waited.deadline - trio.current_time())
 
-    async def _run_here(self, question: Question, seconds: float) -> dict[str, Any]:
+    async def _run_here(self, question: Question, arguments: dict[str, Any], seconds: float) -> dict[str, Any]:
         told = await self._replica.recorder.ask(question, seconds)
         return {
             "columns": list(told.columns),
             "types": list(told.types),
-            "chunks": list(told.chunks),
+            "chunks": list(told.chunks if arguments.get("naive_times") else map(without_naive_times, told.chunks)),
             "applied_index": told.index,
             "since": told.since,
             "since_time": to_wire(told.since_time),
@@ -85,7 +85,7 @@ class Queries:
         self, question: Question, arguments: dict[str, Any], reports: Reports, seconds: float
     ) -> Any:
         try:
-            return await self._run_here(question, seconds)
+            return await self._run_here(question, arguments, seconds)
         except Compacted as error:
             refusal: TauraftError = error
         forwarded = {**arguments, "horizon": question.horizon, FORWARDED: True}
