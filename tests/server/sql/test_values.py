@@ -70,7 +70,7 @@ def test_only_a_time_with_a_zone_is_labelled_as_utc(desk: Desk, expression: str,
 
 
 def test_a_results_types_say_which_times_have_a_zone(desk: Desk) -> None:
-    result = trio.run(desk.recorder.ask, Question("SELECT at, at AT TIME ZONE 'UTC' AS local FROM history"), 30.0)
+    result = trio.run(desk.recorder.ask, Question("SELECT now() AS at, at AT TIME ZONE 'UTC' AS local"), 30.0)
     assert (result.columns, result.types) == (("at", "local"), ("TIMESTAMP WITH TIME ZONE", "TIMESTAMP"))
 
 
