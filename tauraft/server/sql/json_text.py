@@ -10,41 +10,52 @@ accented letter stays escaped. The macro ``text_of`` decodes it.
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 # These patterns match JSON text, in which each backslash is doubled. A token includes the colon after a field's name,
 # so that a name never passes for bytes.
 _TOKEN: Final = r'"(?:[^"\\]|\\.)*":?|[^"]+'
 _ESCAPED: Final = r'"(?:\\\\x[0-9a-f]{2})+"'
-_BASE64: Final = r'"\\\\b64:[A-Za-z0-9+/]+=*"'
+_BASE64: Final = r'"\\\\b64:(?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"'
 # Escaped bytes are rewritten only if they have both kinds. Without the first kind, they were a str that merely looks
 # like bytes. Without the second, they have nothing to search for.
 _NEEDS_ESCAPE: Final = "x(?:[0189a-f].|5c|7f)"
 _READABLE: Final = "x(?:0[9ad]|[2-7].)"
+# A large value is converted in pieces, because DuckDB keeps the result of every step for 2,048 inputs at once.
+_PIECE: Final = "[A-Za-z0-9+/=]{4,400}"
+# A large value stays in base64 if its start has a byte that does not occur in text. Escapes would triple its size.
+_START: Final = r'"\\\\b64:((?:[A-Za-z0-9+/]{4}){1,100})'
+_NOT_TEXT: Final = r"\\x(?:0[0-8]|C[01]|F[5-9A-F])"
 
 
-def _unescaped(text: str, characters: str) -> str:
-    for character in characters:
-        text = rf"replace({text}, '\x{ord(character):02X}', chr({ord(character)}))"
+def _escaped(blob: str) -> str:
+    """Return the SQL expression that writes a BLOB as the content of a JSON string."""
+    text = rf"replace(CAST({blob} AS VARCHAR), '\', '\\')"
+    # DuckDB escapes these characters when it casts a BLOB to text, although its cast to BLOB accepts them as they are.
+    for character in "\"'\t\n\r":
+        in_json = json.dumps(character)[1:-1].replace("'", "''")
+        text = rf"replace({text}, '\\x{ord(character):02X}', '{in_json}')"
     return text
 
-
-# DuckDB escapes these characters when it casts a BLOB to text, although its cast to BLOB accepts them as they are.
-_AS_TEXT: Final = _unescaped("CAST(bytes AS VARCHAR)", "\"'\t\n\r")
-# A large binary value stays in base64, because its escapes would make a result up to four times as large.
-_LARGE_TEXT: Final = "list_filter([try(decode(from_base64(token[8:-2])))], lambda text: NOT contains(text, chr(0)))[1]"
 
 # These statements run once, when the database is created.
 MACROS: Final = rf"""
     CREATE MACRO text_of(shown) AS try(decode(CAST(shown AS BLOB)));
-    CREATE MACRO tauraft_bytes_to_json(bytes) AS CAST(to_json({_AS_TEXT}) AS VARCHAR);
+    CREATE MACRO tauraft_escaped(bytes) AS {_escaped("bytes")};
+    CREATE MACRO tauraft_has_large_text(stored) AS list_contains(list_transform(
+        regexp_extract_all(stored, '{_START}', 1),
+        lambda start: regexp_matches(CAST(from_base64(start) AS VARCHAR), '{_NOT_TEXT}')
+    ), false);
     CREATE MACRO tauraft_readable_token(token) AS CASE
         WHEN NOT starts_with(token, '"\\') THEN token
         WHEN regexp_full_match(token, '{_ESCAPED}')
             AND regexp_matches(token, '{_NEEDS_ESCAPE}') AND regexp_matches(token, '{_READABLE}')
-            THEN tauraft_bytes_to_json(unhex(replace(token[2:-2], '\\x', '')))
-        WHEN regexp_full_match(token, '{_BASE64}')
-            THEN coalesce(tauraft_bytes_to_json(encode({_LARGE_TEXT})), token)
+            THEN concat('"', tauraft_escaped(unhex(replace(token[2:-2], '\\x', ''))), '"')
+        WHEN regexp_full_match(token, '{_BASE64}') AND tauraft_has_large_text(token)
+            THEN concat('"', array_to_string(list_transform(
+                regexp_extract_all(token, '{_PIECE}'), lambda piece: tauraft_escaped(from_base64(piece))
+            ), ''), '"')
         ELSE token END;
 """
 
@@ -52,6 +63,7 @@ MACROS: Final = rf"""
 def searchable(column: str) -> str:
     """Return the SQL expression that shows the stored row in ``column`` as the ``value`` of ``history``."""
     tokens = f"list_transform(regexp_extract_all({column}, '{_TOKEN}'), lambda token: tauraft_readable_token(token))"
-    return (
-        rf"""CAST(CASE WHEN contains({column}, '"\\') THEN array_to_string({tokens}, '') ELSE {column} END AS JSON)"""
-    )
+    return rf"""CAST(CASE
+        WHEN NOT contains({column}, '"\\') THEN {column}
+        WHEN contains({column}, '"\\x') OR tauraft_has_large_text({column}) THEN array_to_string({tokens}, '')
+        ELSE {column} END AS JSON)"""
