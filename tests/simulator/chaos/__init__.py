@@ -17,6 +17,8 @@ If ``--only`` names its steps, it takes them in that order, one in each round. O
 
 ``outages/`` is a fifth kind, with outages of hours or days and steps of the wall clock. Play it with ``--outages``.
 
+``past/`` is a sixth kind, which checks ``history`` and ``as_of`` on every member. Play it with ``--history``.
+
 ``forced/`` has the named plans whose scripts reach each mechanism with any seed. Play one with ``--plan NAME``.
 
 Without a named plan, the seed's number selects these kinds of run, which can coincide:

@@ -1,4 +1,4 @@
-"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME | --dense NAME | --edits | --outages]``.
+"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [OPTIONS]``. ``--help`` lists the kinds of run.
 
 It prints one line for each seed, and then a table of how often the seeds reached each mechanism. Without ``--go-on``,
 it stops at the first failing seed and prints its traceback.
@@ -17,6 +17,7 @@ from tests.simulator.chaos.editing.releases import EDITS
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.outages.runs import EVENTS
+from tests.simulator.chaos.past.runs import EVENTS as HISTORY_EVENTS
 from tests.simulator.chaos.plans import HAZARDS
 from tests.simulator.chaos.reach import table
 from tests.simulator.chaos.runs import ROUNDS, Outcome
@@ -40,6 +41,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
 @click.option("--dense", type=click.Choice(list(SUBJECTS)), help="Play a dense run of this part of the public API.")
 @click.option("--edits", is_flag=True, help="Deploy random edits of a plugin. --only then names the kinds of edit.")
 @click.option("--outages", is_flag=True, help="Play long outages and clock steps. --only then names the events.")
+@click.option("--history", is_flag=True, help="Check SQL over the past on every member. --only then names the events.")
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
 @click.option("--log", is_flag=True, help="Show what the nodes log.")
@@ -54,6 +56,7 @@ def main(
     dense: str | None,
     edits: bool,
     outages: bool,
+    history: bool,
     go_on: bool,
     jobs: int,
     log: bool,
@@ -70,12 +73,18 @@ def main(
         raise click.UsageError("--outages cannot be combined with --hazard, --plan, --dense or --edits")
     if outages and not set(only) <= set(EVENTS):
         raise click.UsageError(f"with --outages, --only must be one of {', '.join(EVENTS)}")
+    if history and (hazard or plan or dense or edits or outages):
+        raise click.UsageError("--history cannot be combined with --hazard, --plan, --dense, --edits or --outages")
+    if history and not set(only) <= set(HISTORY_EVENTS):
+        raise click.UsageError(f"with --history, --only must be one of {', '.join(HISTORY_EVENTS)}")
     hazards = [name for name in hazard if name != "none"] if hazard else None
     options: dict[str, Any] = {"subject": dense} if dense else {"only": only, "hazards": hazards, "plan_name": plan}
     if edits:
         options = {"edits": only or EDITS}
     if outages:
         options = {"events": only or EVENTS}
+    if history:
+        options = {"history_events": only or HISTORY_EVENTS}
     passed: list[Outcome] = []
     cpu_s = 0.0
     seeds = range(seed, seed + count * stride, stride)
@@ -91,7 +100,8 @@ def main(
             f"seed {played.seed}: {played.cpu_s:.1f} s, {outcome.acknowledged} acknowledged, {outcome.holds} holds; "
             f"{', '.join(outcome.faults)}; trace {outcome.trace}"
         )
-    names = sorted({name for outcome in passed for name in outcome.reached}) if dense or edits or outages else NAMES
+    reached = sorted({name for outcome in passed for name in outcome.reached})
+    names = reached if dense or edits or outages or history else NAMES
     click.echo(f"\n{table(names, [outcome.reached for outcome in passed])}\n")
     click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
     sys.exit(len(passed) < count)

@@ -16,12 +16,18 @@ from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.dense.runs import play_dense
 from tests.simulator.chaos.editing.runs import play_edits
 from tests.simulator.chaos.outages.runs import play_outages
+from tests.simulator.chaos.past.runs import play_history
 from tests.simulator.chaos.runs import Outcome, play
 
 # A run allocates millions of objects, so the default threshold would cause many full collections.
 GC_THRESHOLD: Final = 50_000
 # The other kinds of run, by the option that only they have.
-PLAYERS: Final[dict[str, Callable[..., Outcome]]] = {"subject": play_dense, "edits": play_edits, "events": play_outages}
+PLAYERS: Final[dict[str, Callable[..., Outcome]]] = {
+    "subject": play_dense,
+    "edits": play_edits,
+    "events": play_outages,
+    "history_events": play_history,
+}
 
 
 class Played(NamedTuple):
