@@ -30,6 +30,7 @@ from tauraft.cli.listing import Fetch, Listing, fetch_all, fetch_by_name, fetch_
 from tauraft.cli.output import bytes_to_json, format_table, make_stdout_private, print_error, print_notice, to_json
 from tauraft.cli.services import long_running
 from tauraft.cli.target import Output, Reader, Seconds, Target, pass_client, pass_target
+from tauraft.cli.times import read_time
 from tauraft.cli.watching import (
     Line,
     follow_watch,
@@ -46,5 +47,5 @@ __all__ = [
     "fetch_by_name", "fetch_rows", "follow_watch", "format_table", "paginated", "pass_client", "pass_target",
     "print_error", "print_notice", "require_leader_option", "row_lines", "run_while_held", "since_option", "state_line",
     "to_json", "watch_table", "long_running", "http_options", "Reader", "paginated_reader", "make_stdout_private",
-    "decode_text",
+    "decode_text", "read_time",
 ]  # fmt: skip

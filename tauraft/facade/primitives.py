@@ -24,8 +24,8 @@ from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.engine.processes import job_process
 from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
-from tauraft.facade.caller_core import check_consistency
 from tauraft.facade.sigterm import AsyncSigtermGuard
+from tauraft.facade.sql_calls import check_aware, sql_arguments, sql_rows
 from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
@@ -49,7 +49,7 @@ from tauraft.handle import (
     despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
-from tauraft.protocol.sql_values import argument_to_wire, from_wire, to_wire, unpack_rows
+from tauraft.protocol.sql_values import argument_to_wire, unpack_rows
 from tauraft.protocol.system import Barrier
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 from tauraft.util.names import is_bundled
@@ -893,35 +893,9 @@ class AsyncPrimitives(AsyncWith):
         consistency: Consistency,
         timeout: float | timedelta | None,
     ) -> Rows:
-        if not isinstance(query, str):
-            raise TypeError(f"query must be str, not {type(query).__name__}")
-        as_bytes(query, "query")  # refuses text that cannot be encoded as UTF-8
-        if isinstance(parameters, (str, bytes)) or not isinstance(parameters, Sequence):
-            raise TypeError(f"parameters must be a list or tuple, not {type(parameters).__name__}")
-        for place, value in enumerate(parameters, 1):
-            if isinstance(value, datetime) and value.tzinfo is None:
-                raise errors.InvalidArgument(
-                    f"parameter {place} ({value.isoformat()}) has no time zone; add one, for example tzinfo=UTC; "
-                    "nothing was sent",
-                    option="parameters",
-                )
-        check_consistency(consistency, "consistency")
         seconds = check_timeout(timeout)
-        arguments = {
-            "query": query,
-            "parameters": argument_to_wire(tuple(parameters), "parameters"),
-            "as_of": to_wire(as_of),
-            "since": to_wire(_check_since(since)),
-            "naive_times": True,
-            "timeout": self._caller.timeout if seconds is None else seconds,
-            "stale": self._caller.only_reads or consistency == "stale",
-        }
-        told = await self._caller.call("sql", arguments, seconds)
-        if since is not None and "since" not in told:
-            raise errors.Refused("older-members", "the connected member runs an earlier release, which ignores since")
-        rows = tuple(row for chunk in told["chunks"] for row in unpack_rows(chunk))
-        start = told.get("since"), from_wire(told.get("since_time"))
-        return Rows(tuple(told["columns"]), rows, told["applied_index"], tuple(told["types"]), *start)
+        arguments = sql_arguments(self._caller, query, parameters, as_of, since, consistency, seconds)
+        return sql_rows(arguments, await self._caller.call("sql", arguments, seconds))
 
     async def tables(self) -> tuple[TableInfo, ...]:
         """List the tables of all state machines on the connected node. Tables of third-party plugins come first."""
@@ -1048,23 +1022,7 @@ def _check_moment(time: datetime | None, revision: int | None) -> datetime | int
         return check_revision(revision, "revision")
     if not isinstance(time, datetime):
         raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; pass a revision as revision=")
-    return _check_aware(time, "time")
-
-
-def _check_since(since: datetime | int | None) -> datetime | int | None:
-    if isinstance(since, datetime):
-        return _check_aware(since, "since")
-    if not isinstance(since, int | None):
-        raise TypeError(f"since must be a datetime or a revision, not {type(since).__name__}")
-    return None if since is None else check_revision(since, "since")
-
-
-def _check_aware(time: datetime, option: str) -> datetime:
-    if time.tzinfo is None:
-        raise errors.InvalidArgument(
-            "the datetime has no timezone; pass an aware one, for example with tzinfo=UTC", option=option
-        )
-    return time
+    return check_aware(time, "time")
 
 
 def _cursor_bytes(cursor: str | None) -> bytes | None:

@@ -63,13 +63,15 @@ class Form:
 class Member:
     """Describes one field of a dataclass, or one parameter of a route.
 
-    If a request omits an optional field, the field gets the default that the dataclass declares.
+    If a request omits an optional field, the field gets the default that the dataclass declares. ``own_form``
+    replaces the form that follows from ``schema``.
     """
 
     name: str
     schema: Schema
     is_required: bool = True
     is_int32: bool = False
+    own_form: Form | None = None
 
     @property
     def is_bytes(self) -> bool:
@@ -78,6 +80,8 @@ class Member:
 
     @property
     def form(self) -> Form:
+        if self.own_form is not None:
+            return self.own_form
         if self.is_int32:
             return _optional(_INT32) if isinstance(self.schema, schemas.Union) else _INT32
         return form_of(self.schema)
@@ -445,6 +449,15 @@ def _moment(text: str) -> datetime:
     return found.astimezone(UTC)
 
 
+def _read_revision_or_time(found: Json, where: str) -> int | datetime:
+    if type(found) is str and not _DIGITS.fullmatch(found):
+        with suppress(ValueError, OverflowError):
+            return _moment(found)
+    elif type(found) in (str, int, float) and (revision := _read_int(found, where)) >= 0:
+        return revision
+    raise _expected("a revision, or a time with a UTC offset such as 2030-01-01T12:00:00Z", found, where)
+
+
 def _time_of_day(text: str) -> time:
     found = time.fromisoformat(text)
     if found.tzinfo is not None:
@@ -515,3 +528,12 @@ _SCALARS: Final[dict[str, Form]] = {
         _FLOAT, lambda seconds: timedelta(seconds=seconds), timedelta.total_seconds, description="Seconds."
     ),
 }
+# No time consists only of digits, so this union needs no "type".
+REVISION_OR_TIME: Final = _optional(
+    Form(
+        _read_revision_or_time,
+        lambda value: write_untyped(value, ints_as_text=True),
+        {"anyOf": [*_INT.accepted["anyOf"], _SCALARS["datetime"].accepted]},
+        {"anyOf": [_INT.written, _SCALARS["datetime"].written]},
+    )
+)

@@ -109,8 +109,6 @@ class AuthorizeFor(Query[None], fsm=SYSTEM, level=3):
     """Checks that a gateway's caller may perform ``action``.
 
     The query changes nothing. It fails with ``Refused`` if the caller lacks permission.
-
-    tauraft's own gateways do not send it. It must remain decodable, because a log of tauraft 0.4.0 may contain it.
     """
 
     peer_id: str

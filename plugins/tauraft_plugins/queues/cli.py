@@ -21,12 +21,12 @@ from tauraft.cli import (
     paginated,
     pass_client,
     pass_target,
+    read_time,
     require_leader_option,
     since_option,
     state_line,
     watch_table,
 )
-from tauraft_plugins.cli_times import read_time
 
 if TYPE_CHECKING:
     from tauraft import Client

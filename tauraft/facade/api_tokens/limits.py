@@ -62,6 +62,10 @@ class Limits:
             touched = touched_by_watch(key, low, high) if table.keyed_by_name else EVERYTHING
             self._check(touched, f"a watch of {table.full}", takes_prefix=table.keyed_by_name)
 
+    def check_sql(self) -> None:
+        if self != NO_LIMITS:
+            raise _refused("is limited, but SQL reads every table and its past, so it needs a token without limits")
+
     def session_secret(self, peer: str, secret: bytes) -> bytes:
         """Return the secret that the cluster knows for a session whose credential contains ``secret``.
 

@@ -295,6 +295,8 @@ async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -
 async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) -> Response:
     work = endpoint.route.function(call, **arguments)
     result = await (while_authorized(call.delegate, work) if call.wait else work)
+    if endpoint.has_large_answers:
+        return _json_response(await asyncio.to_thread(endpoint.answer_text, result))
     return _json_response(endpoint.answer_text(result))
 
 

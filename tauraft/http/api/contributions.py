@@ -9,7 +9,7 @@ from itertools import count
 
 from tauraft.errors import InvalidOption, TauraftError
 from tauraft.hookspecs.plugin_finder import call_each, list_of
-from tauraft.http.api import session_routes
+from tauraft.http.api import session_routes, sql_route
 from tauraft.http.api.endpoints import Endpoint
 from tauraft.http.routes import PLACEHOLDER, Route
 
@@ -20,7 +20,7 @@ def endpoints_of(plugins: Sequence[object], on_error: Callable[[TauraftError], o
     If two routes have the same method and path, only the first is kept. If they only have the same name, the second is
     renamed, because the name is the operation's id and OpenAPI requires unique ids.
     """
-    found = [Endpoint(route) for route in session_routes.ROUTES]
+    found = [*map(Endpoint, session_routes.ROUTES), sql_route.ENDPOINT]
     taken = {_place(endpoint.route) for endpoint in found} | {"GET /openapi.json"}
     names = {endpoint.route.name for endpoint in found}
     for plugin, endpoints in call_each("tauraft_http_routes", _endpoints, on_error, plugins):

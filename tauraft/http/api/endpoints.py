@@ -28,10 +28,13 @@ WAIT: Final = Member("wait", schema_of(float), is_required=False)
 
 
 class Endpoint:
-    """A route, together with the converters that parse its requests and write its responses as JSON."""
+    """A route, together with the converters that parse its requests and write its responses as JSON.
 
-    def __init__(self, route: Route) -> None:
-        self.route = route
+    ``has_large_answers`` says that a response can take so long to write that it would delay other callers' keepalives.
+    """
+
+    def __init__(self, route: Route, *, has_large_answers: bool = False) -> None:
+        self.route, self.has_large_answers = route, has_large_answers
         self.in_path = [one for one in route.parameters if one.name in route.in_path]
         others = [one for one in route.parameters if one not in self.in_path]
         self.options = [NAMESPACE, *[WAIT] * (route.waits or route.streams)]

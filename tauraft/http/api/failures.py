@@ -24,6 +24,7 @@ STATUSES: Final = {
 }
 _BY_CODE: Final = {
     "needs-session": 400,
+    "sql": 400,
     "not-authenticated": 401,
     "not-authorized": 403,
     "api-off": 403,
@@ -75,6 +76,8 @@ def body_of(error: errors.TauraftError) -> dict[str, Any]:
     The body's field ``details`` contains the error's attributes. Integers in that field are written as strings.
     """
     names = [*error.wire_attributes, *(name for name in vars(error) if name[0] != "_" and name not in _INTERNAL)]
+    if isinstance(error, errors.Compacted):
+        names = [*(name for name in names if name != "oldest_us"), "oldest_time"]
     details = write_untyped({name: getattr(error, name) for name in names}, ints_as_text=True)
     message = errors.public_text(error)
     return {"error": {"code": error.code, "message": message, "outcome": error.outcome, "details": details}}

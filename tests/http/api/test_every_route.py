@@ -101,7 +101,8 @@ SESSION_CASES: Final = {
     "list_sessions": ["/sessions"],
     "end_session": ["/sessions/$session_id"],
 }
-ALL_CASES: Final = CASES | SESSION_CASES
+# No limited token may run SQL, as test_sql.py checks.
+ALL_CASES: Final = CASES | SESSION_CASES | {"run_sql": ['/sql {"query": "FROM kv"}']}
 LISTINGS: Final = [name for name, requests in CASES.items() if "?prefix=" in " ".join(requests)]
 _numbers = count()
 
