@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from datetime import datetime
+from random import Random
 from typing import Any
 
 import pytest
@@ -26,8 +27,8 @@ def forgetful(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
     made = Shell(tmp_path_factory.mktemp("state"))
     options: dict[str, Any] = {"listen": "127.0.0.1:0", "preset": "local", "expect": 1, "history_bytes": 200_000}
     with tauraft.Cluster(NAMESPACE, data_dir=made.data_dir, timeout=60, **options) as node:
-        for number in range(1_000):
-            node.kv.put("large", str(number).ljust(5_000))
+        for number in range(20):
+            node.kv.put("large", Random(number).randbytes(100_000).hex())  # history files are compressed
             if node.sql(COUNT).since:
                 break
         node.kv.put("last", b"")

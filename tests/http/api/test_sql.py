@@ -143,8 +143,8 @@ def test_since_and_as_of_bound_the_history(api: Served) -> None:
 @pytest.mark.parametrize("field", ["as_of", "since"])
 def test_compacted_says_from_when_the_query_is_answered(field: str) -> None:
     with new_cluster(history_bytes=100_000) as cluster, serving(cluster) as api:
-        for _ in range(30):
-            cluster.kv.put("large", "x" * 5_000)
+        for _ in range(8):
+            cluster.kv.put("large", "x" * 15_000)
             rows(api, "SELECT 1")  # each query writes the history, which then drops its oldest changes
         reply = ask(api, "SELECT count(*) FROM history", **{field: 0})
         assert reply.failure == (410, "compacted")
