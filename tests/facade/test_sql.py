@@ -113,7 +113,9 @@ async def test_async_sql_returns_current_rows_and_as_of_returns_past_ones(cluste
         (lambda c: c.sql("INSERT INTO kv VALUES (1)"), errors.Refused),
         (lambda c: c.sql("SELECT nonsense FROM kv"), errors.Refused),
         (lambda c: c.as_of(revision=1 << 60).sql("SELECT 1"), errors.Refused),
-        (lambda c: c.as_of(revision=0).sql("SELECT 1"), errors.Compacted),
+        (lambda c: c.sql("FROM history", since=1 << 60), errors.Refused),
+        (lambda c: c.sql("FROM history", since="yesterday"), TypeError),
+        (lambda c: c.sql("FROM history", since=datetime(2026, 1, 27)), errors.InvalidArgument),
     ],
 )
 def test_sql_and_as_of_refuse_invalid_arguments_and_queries(
@@ -121,6 +123,12 @@ def test_sql_and_as_of_refuse_invalid_arguments_and_queries(
 ) -> None:
     with pytest.raises(error):
         use(cluster)
+
+
+def test_the_state_before_the_first_write_is_empty(cluster: tauraft.Cluster) -> None:
+    cluster.kv.put("k", "v")
+    assert cluster.as_of(revision=0).sql("FROM kv").rows == ()
+    assert cluster.as_of(datetime(2000, 1, 1, tzinfo=UTC)).sql("FROM kv").rows == ()
 
 
 @pytest.mark.parametrize("query", ["SELECT * FROM lock", "SELECT nam FROM locks", "SELECT l.name FROM locks"])

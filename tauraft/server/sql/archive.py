@@ -4,8 +4,8 @@ Beside a member's own files (``sql.history``), the directory has:
 
 - ``copied-<start>-<end>-<c|g>.parquet``, another member's file with the changes after ``start``, up to ``end``. With ``g``,
   it ended at a gap.
-- ``horizon-<dropped>-<horizon>``, an empty file whose name has those two fields of ``Reach``. It is changed by renaming,
-  which works on a full disk too.
+- ``horizon-...``, an empty file whose name has the fields of ``Marks``. It is changed by renaming, which works on a full
+  disk too.
 
 Files may overlap. Each revision is read from one of them. All calls block, and must come from one thread at a time.
 """
@@ -19,12 +19,12 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from tauraft.limits import MIB
-from tauraft.storage.file_system import FileSystem, write_atomically
+from tauraft.storage.file_system import FileSystem
 from tauraft.storage.parquet import first_and_last
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 
 _COPY: Final = re.compile(r"copied-(\d{20})-(\d{20})-([cg])\.parquet")
-_HORIZON: Final = re.compile(r"horizon-(\d{20})-(\d{20})")
+_HORIZON: Final = re.compile(r"horizon-(\d+)-(\d+)-(\d+)-(\d+)")
 _INCOMING: Final = "copy.tmp"
 
 
@@ -38,32 +38,36 @@ class Piece(NamedTuple):
     is_doubtful: bool  # it ends at a gap, which a member also has after its state has diverged
 
 
+class Marks(NamedTuple):
+    dropped: int = 0  # as in ``Reach``
+    horizon: int = 0
+    max_bytes: int = 0  # the budget under which ``dropped`` was reached
+    last_number: int = 0  # a file with a higher number may be from 762457d, which does not update these marks
+
+
 class Archive:
     def __init__(self, directory: str, files: FileSystem) -> None:
         self._directory, self._files = directory, files
-        self.dropped = self.horizon = 0
+        self.marks = Marks()
         self._pieces: list[Piece] = []  # in the order in which they are dropped
         self._live_start = 0
         self.cover: Sequence[tuple[Piece, int]] = ()  # the files to read, newest first, each up to a revision
 
-    def read_horizon(self) -> bool:
-        """Read ``dropped`` and ``horizon``, and return whether they are stored."""
-        for match in filter(None, map(_HORIZON.fullmatch, self._files.list_directory(self._directory))):
-            self.dropped, self.horizon = int(match[1]), int(match[2])
-            return True
-        self.dropped = self.horizon = 0
-        return False
+    def read_marks(self) -> None:
+        found = filter(None, map(_HORIZON.fullmatch, self._files.list_directory(self._directory)))
+        self.marks = max((Marks(*map(int, match.groups())) for match in found), default=Marks())
 
-    def move_horizon(self, *, dropped: int = 0, horizon: int = 0) -> None:
-        """Store these fields of ``Reach``, unless the stored ones are later."""
-        dropped, horizon = max(dropped, self.dropped), max(horizon, self.horizon)
-        old, new = self._horizon_path(self.dropped, self.horizon), self._horizon_path(dropped, horizon)
-        if not self._files.exists(old):
-            write_atomically(self._files, new, b"")
-        elif old != new:
-            self._files.rename(old, new)
-            self._files.sync_directory(self._directory)
-        self.dropped, self.horizon = dropped, horizon
+    def mark(self, **fields: int) -> None:
+        """Store new values for these fields of ``marks``."""
+        marks = self.marks._replace(**fields)
+        if marks == self.marks:
+            return
+        if self._files.exists(old := self._path_of(self.marks)):
+            self._files.rename(old, self._path_of(marks))
+        else:
+            self._files.open(self._path_of(marks), create=True).close()
+        self.marks = marks
+        self._files.sync_directory(self._directory)
 
     def load(self, own: Iterable[Piece], live_start: int) -> None:
         """Take stock of the member's ``own`` sealed files and of the copies. The current file follows ``live_start``."""
@@ -126,7 +130,7 @@ class Archive:
     def drop_beyond(self, max_bytes: int) -> None:
         """Delete the oldest files until the rest fit into ``max_bytes``."""
         while self._pieces and self.size_bytes > max_bytes:
-            self.move_horizon(dropped=self._pieces[0].end)
+            self.mark(dropped=max(self.marks.dropped, self._pieces[0].end))
             self._files.unlink(self._path(self._pieces[0].name))
             del self._pieces[0]
             self._arrange()
@@ -143,8 +147,8 @@ class Archive:
             yield piece, max(ends)
             revision = piece.start
 
-    def _horizon_path(self, dropped: int, horizon: int) -> str:
-        return self._path(f"horizon-{dropped:020d}-{horizon:020d}")
+    def _path_of(self, marks: Marks) -> str:
+        return self._path("horizon-" + "-".join(map(str, marks)))
 
     def _path(self, name: str) -> str:
         return posixpath.join(self._directory, name)

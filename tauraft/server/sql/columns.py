@@ -22,7 +22,8 @@ import enum
 import json
 import math
 from binascii import b2a_base64
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from functools import lru_cache, partial
 from operator import attrgetter, index
@@ -68,6 +69,7 @@ class TableShape:
     row_to_json: ToJSON
     has_key_parts: bool  # the key has a column for each of its parts
     row_fields: tuple[str, ...] | None  # the row fields that have their own columns; None if the row is one column
+    defaults: tuple[tuple[str, str], ...] = ()  # the name and the JSON of each row field that an edit may have added
 
     def cells(self, key: Any, row: Any) -> list[Any]:
         """Return the values of one row as Python objects, in the order of the SQL columns."""
@@ -111,7 +113,19 @@ def describe_table(table: str, key_schema: Schema, row_schema: Schema) -> TableS
     )
     shown_columns = tuple((name, kind) for name, kind, _ in columns)
     row_fields = tuple(name for name, _ in row.fields) if is_spread else None
-    return TableShape(view_name(table), shown_columns, select, key_to_json, row_to_json, has_key_parts, row_fields)
+    defaults = () if is_bundled(table) else tuple(_defaults_of(row_schema, row))
+    return TableShape(
+        view_name(table), shown_columns, select, key_to_json, row_to_json, has_key_parts, row_fields, defaults
+    )
+
+
+def _defaults_of(schema: Schema, row: SqlType) -> Iterator[tuple[str, str]]:
+    if isinstance(schema, Record):
+        for field, (name, kind) in zip(schema.fields, row.fields, strict=True):
+            if field.has_default:
+                with suppress(Exception):  # a default factory is plugin code
+                    default = field.make_default()
+                    yield name, "null" if default is None else kind.to_json(default)
 
 
 def _blob(text: str) -> str:

@@ -35,9 +35,18 @@ from tauraft.limits import SQL_MEMORY_BYTES
 from tauraft.records import dataclass
 from tauraft.server.sql.columns import identifier, literal
 from tauraft.server.sql.encoded import ENCODED
-from tauraft.server.sql.history import HEAD, RESHAPED
+from tauraft.server.sql.history import HEAD
 from tauraft.server.sql.json_text import MACROS
-from tauraft.server.sql.past_views import HISTORY_VIEWS, PastViews, create_view, one_row, reads_history, refusal_in
+from tauraft.server.sql.past_views import (
+    HISTORY_VIEWS,
+    PastViews,
+    completing_macro,
+    create_view,
+    last_reshapings,
+    one_row,
+    reads_history,
+    refusal_in,
+)
 from tauraft.server.sql.results import fetch
 
 if TYPE_CHECKING:
@@ -145,6 +154,7 @@ class Database:
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
         self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
         self._writer.execute(_TABLES + MACROS)
+        self._writer.execute(completing_macro({}, {}))
         self.set_history([])
         if directory is not None:
             self._writer.execute(f"SET allowed_directories = [{literal(directory)}]")
@@ -183,14 +193,11 @@ class Database:
         Changes from before an upgrade that has reshaped their table are left out, because they had other types.
         """
         if self._encoded is None:
-            marks = f"SELECT key AS plugin, revision, coalesce(old, '') AS kept FROM internal.changes WHERE view = '{RESHAPED}'"
-            starts = (
-                "SELECT view, coalesce(max(revision) FILTER (NOT list_contains(string_split(kept, ' '), view)), 0) AS since "
-                f"FROM (SELECT unnest(?) AS view, unnest(?) AS plugin) LEFT JOIN ({marks}) USING (plugin) GROUP BY view"
-            )
+            reshaped = last_reshapings(self._writer, owners)
             self._encoded = self._writer.cursor().execute(
-                f"SELECT changes.* FROM internal.changes JOIN ({starts}) USING (view) WHERE revision > since AND ({_IS_ENCODED})",
-                [list(owners), list(owners.values())],
+                "SELECT changes.* FROM internal.changes JOIN (SELECT unnest(?) AS view, unnest(?) AS since) USING (view) "
+                f"WHERE revision > since AND ({_IS_ENCODED})",
+                [list(owners), [reshaped.get(view, 0) for view in owners]],
             )
         found, size = [], 0
         while size < _PIECE_BYTES and (change := self._encoded.fetchone()) is not None:
@@ -301,6 +308,10 @@ class Database:
     def _path(self, name: str) -> str:
         return literal(f"{self._directory}/{name}")
 
+    def set_defaults(self, defaults: Mapping[str, Sequence[Sequence[str]]], owners: Mapping[str, str]) -> None:
+        """Name the ``defaults`` of each view's ``TableShape``, for the changes that were recorded without those fields."""
+        self._writer.execute(completing_macro(defaults, last_reshapings(self._writer, owners) if defaults else {}))
+
     def set_views(
         self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
     ) -> list[str]:
@@ -370,6 +381,7 @@ class Cursor:
                 return self._fetch(question, past)
             except duckdb.CatalogException as error:
                 if not reads_history(error):
+                    past.must_not_be_removed(error)
                     raise
             since, since_time = past.show_history(question.since, question.horizon)
             return replace(self._fetch(question, past), since=since, since_time=since_time)

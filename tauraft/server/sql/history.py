@@ -129,28 +129,30 @@ class HistoryFiles:
                 self._files.unlink(part.path)
             elif not part.is_sealed and part.number != live:
                 self._seal_part(part)
-        if not self.archive.read_horizon():
-            self._convert_older_files()
+        self.archive.read_marks()
+        self._check_marks()
         self._take_stock()
         return stand
 
-    def _convert_older_files(self) -> None:
-        """Store the horizon of files that a release up to 762457d has written, and correct where they start.
+    def _check_marks(self) -> None:
+        """Adapt the marks to a larger budget, and to the files that a release up to 762457d has written."""
+        marks = self.archive.marks
+        dropped = marks.dropped if self.max_bytes <= marks.max_bytes else 0  # with more room, it is a gap to fill
+        for part in (unmarked := [part for part in self.parts() if part.number > marks.last_number]):
+            self._correct_start(part)
+        if parts := self.parts():
+            is_full = sum(part.size_bytes for part in parts) > self.max_bytes // 2
+            if unmarked and is_full and parts[0].number > 1:  # that release's retention has dropped the older files
+                dropped = max(dropped, parts[0].start)
+            self._live = self._live and parts[-1]
+            self.archive.mark(dropped=dropped, max_bytes=self.max_bytes, last_number=parts[-1].number)
 
-        After a snapshot, such a release could name a file as if it had the snapshot's own revision.
-        """
-        parts = self.parts()
-        for part in parts:
-            follows_gap = (
-                not part.continues and part.number > 1 and (part.is_sealed or self.stand.revision > part.start)
-            )
-            if follows_gap and self._first_revision(part) != part.start + 1:
-                path = self._name(part.number, part.start + 1, False, "parquet" if part.is_sealed else "tsv")
-                self._files.rename(part.path, path)
-        parts = self.parts()
-        if self._live is not None:
-            self._live = parts[-1]
-        self.archive.move_horizon(dropped=parts[0].start if parts and parts[0].number > 1 else 0)
+    def _correct_start(self, part: Part) -> None:
+        """Rename a file that follows a snapshot, if an earlier release may have counted the snapshot's revision in."""
+        follows_gap = not part.continues and part.number > 1 and (part.is_sealed or self.stand.revision > part.start)
+        if follows_gap and self._first_revision(part) != part.start + 1:
+            suffix = "parquet" if part.is_sealed else "tsv"
+            self._files.rename(part.path, self._name(part.number, part.start + 1, False, suffix))
 
     def _first_revision(self, part: Part) -> int:
         if part.is_sealed:
@@ -225,7 +227,7 @@ class HistoryFiles:
     def reach(self) -> Reach:
         archive = self.archive
         ranges, size_bytes = archive.ranges(self.stand.revision), archive.size_bytes + self._size
-        return Reach(ranges, self.max_bytes, size_bytes, archive.dropped, archive.horizon, has_files=True)
+        return Reach(ranges, self.max_bytes, size_bytes, archive.marks.dropped, archive.marks.horizon, has_files=True)
 
     def live_lines(self) -> Iterator[bytes]:
         """Yield the lines of the file being appended to, including its block headers, about a megabyte at a time."""
@@ -257,6 +259,7 @@ class HistoryFiles:
         # The new file is durable before the old one is sealed. If a crash leaves both, ``open`` seals the old one.
         self._file.sync_data()
         self._files.sync_directory(self._directory)
+        self.archive.mark(last_number=number, max_bytes=self.max_bytes)
         if before is not None:
             self._seal_part(before)
         self._take_stock()
@@ -267,14 +270,14 @@ class HistoryFiles:
         archive = self.archive
         newer_bytes = sum(one.size_bytes for one, _ in archive.cover if one.end > piece.end)
         if newer_bytes + piece.size_bytes > self.max_bytes:
-            archive.move_horizon(dropped=min(piece.end, self.reach().start))
+            archive.mark(dropped=max(archive.marks.dropped, min(piece.end, self.reach().start)))
             return False
         archive.receive(piece, offset, content)
         archive.drop_beyond(self.max_bytes)
         return True
 
     def move_horizon(self, horizon: int) -> None:
-        self.archive.move_horizon(horizon=horizon)
+        self.archive.mark(horizon=max(horizon, self.archive.marks.horizon))
 
     def append(self, lines: bytes, stand: HistoryEnd) -> None:
         """Append change lines to the current file, as one block.

@@ -104,6 +104,8 @@ class Mirror:
             database = self.database if self.is_loaded and self._owners else None
             if database is not None and (self._has_decoded or database.next_encoded(self._owners)):
                 self.drop()
+            elif database is not None:
+                self._views = None  # the defaults begin at the last upgrade, which may be among those changes
 
     def show_views(self, shapes: Mapping[str, TableShape], short_names: Sequence[tuple[str, str]]) -> None:
         """Create the views of the tables, and the plugins' own. If two of those have the same name, the first wins."""
@@ -117,6 +119,7 @@ class Mirror:
                 if names.setdefault(name, select) != select
             ]
             owners = {shape.view: table.partition("/")[0] for table, shape in shapes.items()}
+            self.database.set_defaults({one.view: one.defaults for one in shapes.values() if one.defaults}, owners)
             for problem in [*problems, *self.database.set_views(views, names, owners)]:
                 _log.warning("a plugin's SQL view was left out: %s", problem)
             self._views = views, short_names

@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.errors import Compacted, Refused
 from tauraft.server.sql.columns import identifier, literal
+from tauraft.server.sql.encoded import ENCODED
 from tauraft.server.sql.history import RESHAPED
 from tauraft.server.sql.json_text import searchable
 
@@ -24,14 +26,16 @@ _CHANGES: Final = f"""
     SELECT revision, make_timestamptz("at") AS "at", view,
         CASE WHEN key[1] = '"' THEN CAST(key AS JSON) ->> '$' ELSE nullif(key, '') END AS key,
         {searchable("new")} AS value, command, CAST(sender AS JSON) AS sender
+    FROM (SELECT * REPLACE (tauraft_completed(view, revision, new) AS new) FROM
 """
 # A cursor sets these variables, which reach ``history`` also where a plugin's view reads it.
 HISTORY_VIEWS: Final = {
-    "history": f"""{_CHANGES} FROM query_table(coalesce(getvariable('tauraft_source'), 'internal.changes'))
+    "history": f"""{_CHANGES} query_table(coalesce(getvariable('tauraft_source'), 'internal.changes')))
         WHERE revision > coalesce(getvariable('tauraft_since'), 0) AND view <> '{RESHAPED}'""",
-    "partial_history": f"{_CHANGES} FROM internal.changes WHERE view <> '{RESHAPED}'",
+    "partial_history": f"{_CHANGES} internal.changes) WHERE view <> '{RESHAPED}'",
 }
 _NO_PAST_TIMERS: Final = "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line)"
+_MISSING_TABLE: Final = re.compile(r"Table with name (\w+) does not exist")
 _RESHAPED_ERROR: Final = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
 
 
@@ -49,14 +53,10 @@ class PastViews:
         """Make the cursor see the state at ``as_of``. The other arguments are those of ``Database.set_views``."""
         cursor = self._cursor
         at = self._as_of = self._needed = self._revision_of(as_of, "as_of", "as_of is too old")
-        upgrades = cursor.execute(
-            f"SELECT key, revision, coalesce(old, '') FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at}"
-        ).fetchall()
+        reshaped = last_reshapings(cursor, owners, at)
         cursor.execute(_past_macro(at))  # parsed once for all views
         for view, select in views.items():
-            plugin = owners[view]
-            reshaped = [revision for name, revision, kept in upgrades if name == plugin and view not in kept.split()]
-            source = _unreadable(plugin, max(reshaped)) if reshaped else f"tauraft_past({literal(view)})"
+            source = _unreadable(owners[view], reshaped[view]) if view in reshaped else f"tauraft_past({literal(view)})"
             cursor.execute(create_view(view, select.format(source=source), temporary=True))
         for name, select in HISTORY_VIEWS.items():
             cursor.execute(create_view(name, f"{select} AND revision <= {at}", temporary=True))
@@ -79,6 +79,15 @@ class PastViews:
         self._needed = min(revision, revision if self._as_of is None else self._as_of)
         self._cursor.execute(f"RESET VARIABLE tauraft_source; SET VARIABLE tauraft_since = {revision}")
         return revision, since if isinstance(since, datetime) else _time_of(self._first_us_after(revision))
+
+    def must_not_be_removed(self, error: Exception) -> None:
+        """Raise ``Compacted`` if ``error`` is about a missing table that an upgrade has removed since ``as_of``."""
+        if self._as_of is not None and (missing := _MISSING_TABLE.search(str(error))):
+            removals = f"FROM internal.changes WHERE key = '' AND lower(view) = lower({literal(missing[1])})"
+            (revision,) = one_row(self._cursor, f"SELECT max(revision) {removals} AND revision > {self._as_of}")
+            if revision is not None:
+                text = f"the table {missing[1]} was removed at revision {revision}; only history still has its changes"
+                raise Compacted(text, oldest=revision) from error
 
     def check(self) -> int:
         """Return the log index of the state. Call this in the query's transaction, because retention does not wait."""
@@ -122,6 +131,40 @@ class PastViews:
         return Compacted(text, oldest=oldest, oldest_us=us)
 
 
+def last_reshapings(cursor: duckdb.DuckDBPyConnection, owners: Mapping[str, str], after: int = 0) -> dict[str, int]:
+    """Return the revision of the last upgrade that has replaced each view's table. ``owners`` has the views' plugins."""
+    marks = cursor.execute(
+        f"SELECT key, revision, coalesce(old, '') FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {after} "
+        "ORDER BY revision"
+    ).fetchall()
+    return {
+        view: revision
+        for plugin, revision, kept in marks
+        for view, owner in owners.items()
+        if owner == plugin and view not in kept.split()
+    }
+
+
+def completing_macro(defaults: Mapping[str, Sequence[Sequence[str]]], reshaped: Mapping[str, int]) -> str:
+    """Return the SQL that defines ``tauraft_completed``, which adds the missing fields to the JSON of a row.
+
+    While an edit that adds a field is being deployed, only the members with the new code record its default.
+    """
+    cases = []
+    for view, fields in defaults.items():
+        lacks = [f"NOT json_exists(stored, {literal(f'/{name}')})" for name, _ in fields]
+        added = (literal(f",{json.dumps(name)}:{default}") for name, default in fields)
+        parts = ", ".join(
+            f"CASE WHEN {condition} THEN {text} END" for condition, text in zip(lacks, added, strict=True)
+        )
+        cases.append(
+            f"WHEN name = {literal(view)} AND number > {reshaped.get(view, 0)} THEN CASE WHEN starts_with(stored, '{{\"') "
+            f"AND NOT starts_with(stored, '{ENCODED}') THEN concat(stored[:-2], {parts}, '}}') ELSE stored END"
+        )
+    body = f"CASE {' '.join(cases)} ELSE stored END" if cases else "stored"
+    return f"CREATE OR REPLACE MACRO tauraft_completed(name, number, stored) AS {body}"
+
+
 def reads_history(error: Exception) -> bool:
     """Return whether a query has failed only because ``show_history`` was not called."""
     return _NO_HISTORY in str(error).partition("\n")[0]
@@ -157,7 +200,7 @@ def _past_macro(revision: int) -> str:
     unchanged = (
         f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
     )
-    undone = f"SELECT wanted, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
+    undone = f"SELECT wanted, key, arg_min_null(tauraft_completed(view, revision, old), revision) AS value {later} HAVING value IS NOT NULL"
     return f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE ({unchanged} UNION ALL {undone})"
 
 

@@ -75,6 +75,7 @@ _WRITES: Final = frozenset(
         "stage_changes",
         "add_changes",
         "set_history",
+        "set_defaults",
         "set_views",
     }
 )
@@ -300,6 +301,9 @@ class DatabaseProcess:
         first_entry: Sequence[int] | None = None,
     ) -> None:
         self._write("set_history", sealed, sealed_up_to, oldest, first_entry)
+
+    def set_defaults(self, defaults: Mapping[str, Sequence[Sequence[str]]], owners: Mapping[str, str]) -> None:
+        self._write("set_defaults", dict(defaults), dict(owners))
 
     def set_views(
         self, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]

@@ -29,6 +29,11 @@ class Reach(NamedTuple):
         return self.ranges[0][1]
 
     @property
+    def capacity(self) -> tuple[bool, int]:
+        """Orders members by how much they can keep. Memory holds less than files of the same size, which are compressed."""
+        return self.has_files, self.budget_bytes
+
+    @property
     def has_gap(self) -> bool:
         """Whether the member lacks changes that it would store."""
         return self.has_files and self.start > max(self.dropped, self.horizon)
@@ -54,7 +59,7 @@ def joint_start(reaches: Sequence[Reach], revision: int) -> int:
 def horizon_of(own: Reach, others: Sequence[Reach], *, are_all: bool) -> tuple[int, bool]:
     """Return the cluster's horizon, and whether it may be stored. ``are_all`` says that no member was silent."""
     reaches = [own, *others]
-    _, dropped = max((one.budget_bytes, one.dropped) for one in reaches)
+    _, dropped = max((one.capacity, one.dropped) for one in reaches)
     stored, missing = max(one.horizon for one in reaches), joint_start(reaches, own.end)
     if are_all and all(one.end >= missing and not one.has_failed for one in reaches):
         return max(dropped, stored, missing), True

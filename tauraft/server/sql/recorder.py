@@ -200,8 +200,10 @@ class Recorder:
 
     # Queries.
 
-    async def ask(self, question: Question, timeout_s: float) -> Result:
+    async def ask(self, question: Question, timeout_s: float, *, moves_horizon: bool = False) -> Result:
         """Run a SQL query on a state that is at least as new as the replica's state at the time of this call.
+
+        ``moves_horizon`` says that this member's retention moves the horizon, perhaps beyond that of the question.
 
         Raises the errors of ``Cursor.run``, ``Unavailable`` if the DuckDB process exits or the host is short of
         resources, and ``Refused`` if the state cannot be loaded into DuckDB.
@@ -209,7 +211,7 @@ class Recorder:
         from tauraft.server.sql.database import DatabaseGone
 
         try:
-            return await self._ask(question, timeout_s)
+            return await self._ask(question, timeout_s, moves_horizon)
         except DatabaseGone as gone:
             raise Unavailable(
                 f"the SQL process on this node exited: {str(gone) or 'the reason is unknown'}. Nothing was changed, "
@@ -229,7 +231,7 @@ class Recorder:
                 "sql", f"this node could not prepare the query: {error!r:.200}; retry, or ask another member"
             ) from error
 
-    async def _ask(self, question: Question, timeout_s: float) -> Result:
+    async def _ask(self, question: Question, timeout_s: float, moves_horizon: bool) -> Result:
         mirror = self._writer.mirror
         async with self._preparing:
             async with self._lock:
@@ -245,13 +247,15 @@ class Recorder:
             if question.as_of is None and self._needs_timers(question.query):
                 await self._load_timers(database)
 
-            def prepare() -> tuple[Any, int | None]:
+            def prepare() -> tuple[Any, Reach]:
                 mirror.show_views(*views)
-                return database.cursor(), self._writer.reach().certain_horizon
+                return database.cursor(), self._writer.reach()
 
-            cursor, horizon = await self._use(database, prepare)
+            cursor, reach = await self._use(database, prepare)
         if question.horizon is None:
-            question = replace(question, horizon=horizon)
+            question = replace(question, horizon=reach.certain_horizon)
+        elif moves_horizon:
+            question = replace(question, horizon=max(question.horizon, reach.dropped))
         try:
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(_interrupt_after, timeout_s, cursor)

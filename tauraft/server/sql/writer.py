@@ -116,7 +116,7 @@ class HistoryWriter:
     def doubtful_revisions(self) -> list[int]:
         """Return the last revision that is read from each file that ends at a gap."""
         archive = self._usable_files().archive
-        return [up_to for piece, up_to in archive.cover if piece.is_doubtful and up_to > archive.horizon]
+        return [up_to for piece, up_to in archive.cover if piece.is_doubtful and up_to > archive.marks.horizon]
 
     def _usable_files(self) -> HistoryFiles:
         if not isinstance(self.history, HistoryFiles):

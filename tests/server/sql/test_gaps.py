@@ -154,13 +154,17 @@ def test_a_copy_outranks_a_file_that_ends_at_a_gap(pair, tmp_path):
         assert not call(diverged, HistoryWriter.doubtful_revisions)
 
 
-def test_a_file_that_does_not_fit_is_not_copied_and_not_wanted_again(pair):
+def test_a_file_that_does_not_fit_is_wanted_again_only_with_a_larger_budget(pair):
     whole, other = pair
     other.max_bytes = 100
     miss(other, "1")
     assert other.reach().has_gap
     assert not copy(whole, other, other.reach().start)
+    other.restart()
     assert not other.reach().has_gap
+    other.max_bytes *= 1_000
+    other.restart()
+    assert (other.reach().has_gap, other.reach().dropped) == (True, 0)
 
 
 def test_a_damaged_copy_is_not_stored(pair):
@@ -181,9 +185,10 @@ def test_a_deleted_file_is_a_gap(pair):
     assert whole.reach().start == revisions[1]
 
 
+@pytest.mark.parametrize("was_rolled_back", [True, False])
 @pytest.mark.parametrize("has_first_revision", [True, False])
 def test_an_earlier_releases_file_after_a_gap_is_trusted_from_its_first_revision_only_if_it_has_that(
-    tmp_path, has_first_revision
+    tmp_path, has_first_revision, was_rolled_back
 ):
     with desk_at(tmp_path) as desk:
         session = desk.replica.open()
@@ -192,7 +197,11 @@ def test_an_earlier_releases_file_after_a_gap_is_trusted_from_its_first_revision
             desk.replica.open()
         session.run(Put("price", b"2"))
         trio.run(desk.recorder.flush)
-        next(tmp_path.glob("horizon-*")).unlink()
+        marks = next(tmp_path.glob("horizon-*"))
+        if was_rolled_back:
+            marks.rename(f"{str(marks).removesuffix('-2')}-1")
+        else:
+            marks.unlink()
         for _ in range(2):
             desk.restart()
             assert desk.reach().start == lost + (not has_first_revision)

@@ -45,3 +45,19 @@ def test_new_code_reads_the_new_fields_in_a_history_that_old_code_has_recorded(t
         desk.restart()
         assert desk.ask("SELECT paid, lines[1].colour FROM acme_orders_orders", as_of=revision) == [(True, "red")]
         assert desk.ask("FROM acme_orders_totals", as_of=revision - 1) == []
+
+
+def test_a_change_has_the_default_of_a_new_field_whichever_code_has_recorded_it(tmp_path):
+    members = Members()
+    with desk_at(tmp_path, replica=members) as desk:
+        members.store("orders", "x", NEW.Order(4))
+        members.lead(members.old)
+        revision = members.old.revision
+        members.run(members.old, lambda fsm, *_: fsm.orders.__delitem__("x"))
+        assert "paid" not in desk.ask("SELECT value FROM history WHERE key = 'x' ORDER BY revision")[0][0]
+        members.machine = restarted(members.old, NEW.Orders)
+        desk.restart()
+        members.run(members.machine, lambda fsm, *_: fsm.orders.__setitem__("x", NEW.Order(4)))
+        (old_code,), _, (new_code,) = desk.ask("SELECT value FROM history WHERE key = 'x' ORDER BY revision")
+        assert old_code == new_code
+        assert desk.ask("SELECT paid FROM acme_orders_orders", as_of=revision) == [(False,)]

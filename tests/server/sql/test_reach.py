@@ -30,6 +30,10 @@ def test_a_small_budget_does_not_move_the_horizon():
     assert horizon_of(small, [member((0, 100))], are_all=True) == (0, True)
 
 
+def test_a_history_in_memory_does_not_move_the_horizon_of_one_in_files():
+    assert horizon_of(Reach([(80, 100)], 1_000, dropped=80), [member((0, 100))], are_all=True) == (0, True)
+
+
 def test_members_with_equal_budgets_agree_on_the_latest_dropped_revision():
     one, other = member((30, 100), dropped=30), member((35, 100), dropped=35)
     assert horizon_of(one, [other], are_all=True) == horizon_of(other, [one], are_all=True) == (35, True)

@@ -440,6 +440,17 @@ def test_an_upgrade_cuts_off_the_past_of_only_the_tables_that_it_replaces(how, h
                 desk.restart()
 
 
+def test_the_past_of_a_removed_table_is_refused_as_compacted(tmp_path: Path) -> None:
+    with desk_at(tmp_path, replica=with_store_v1()) as desk:
+        desk.replica.open().run(Stock("bolts", 3))
+        before = desk.replica.machine.revision
+        desk.replica.system(Retire("acme.store"))
+        with pytest.raises(Compacted, match="acme_store_items was removed"):
+            desk.ask("FROM acme_store_items", as_of=before)
+        with pytest.raises(Refused, match="does not exist"):
+            desk.ask("FROM acme_store_item", as_of=before)
+
+
 def test_below_level_8_the_files_have_only_what_the_previous_release_reads(tmp_path: Path) -> None:
     with desk_at(tmp_path, replica=with_store_v1(level=7)) as desk:
         desk.replica.open().run(Stock("bolts", 3))

@@ -70,8 +70,10 @@ class Queries:
         behind = machine.lanes.behind(machine.wall_ns, machine.data_ns)
         await wait_for_timers(self._replica, behind, waited.deadline - trio.current_time())
 
-    async def _run_here(self, question: Question, arguments: dict[str, Any], seconds: float) -> dict[str, Any]:
-        told = await self._replica.recorder.ask(question, seconds)
+    async def _run_here(
+        self, question: Question, arguments: dict[str, Any], seconds: float, *, moves_horizon: bool = False
+    ) -> dict[str, Any]:
+        told = await self._replica.recorder.ask(question, seconds, moves_horizon=moves_horizon)
         return {
             "columns": list(told.columns),
             "types": list(told.types),
@@ -84,8 +86,9 @@ class Queries:
     async def _run_anywhere(
         self, question: Question, arguments: dict[str, Any], reports: Reports, seconds: float
     ) -> Any:
+        keeps_most = all(one.capacity <= reports.own.capacity for one in reports.others.values())
         try:
-            return await self._run_here(question, arguments, seconds)
+            return await self._run_here(question, arguments, seconds, moves_horizon=keeps_most)
         except Compacted as error:
             refusal: TauraftError = error
         forwarded = {**arguments, "horizon": question.horizon, FORWARDED: True}
