@@ -27,10 +27,8 @@ CHECKED_WHOLE = (
     "reference/plugin-reference.md",
     "plugins/plugin-versions.md",
 )
-# Django has no type annotations, so the functions that its decorators return are untyped too.
 # Flask is not in the development environment, and tests/docs/test_servers.py runs its page.
 OTHERS_DECORATORS = {
-    "django.md": "# mypy: allow-untyped-decorators\n",
     "flask.md": "# mypy: allow-untyped-decorators, disable-error-code=import-not-found\n",
 }
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
