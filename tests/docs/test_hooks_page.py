@@ -1,4 +1,4 @@
-"""Tests that docs/reference/hooks.md agrees with the code on every hook and every metric."""
+"""Tests that the reference agrees with the code on every hook and every metric."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 from tauraft import hookspecs
-from tauraft.http.answers import exposition
-from tauraft.http.metric_help import HELP
+from tauraft.http.answers import family_of
+from tauraft.http.metric_help import BY_TOPIC, METRICS
 from tauraft.testing import MemoryCluster
 
 DOCS = Path(__file__).parent.parent.parent / "docs"
@@ -46,14 +46,18 @@ def test_every_hook_says_where_it_is_called() -> None:
             ), name
 
 
-def test_every_metric_is_documented_with_its_type() -> None:
+def test_every_metric_is_declared_with_its_type_and_labels() -> None:
     with MemoryCluster() as cluster:
         cluster.queue("mail").put(b"hello")
         cluster.set_quota(1 << 20)
         cluster.schedules.put("nightly", "0 3 * * *")
-        measured = set(re.findall(r"^# TYPE (\w+) (\w+)$", exposition(cluster.metrics()), flags=re.MULTILINE))
+        samples = cluster.metrics()
+    measured = {(family_of(sample), sample.kind) for sample in samples}
+    assert {(metric.name, metric.kind) for metric in METRICS.values()} == measured | ELSEWHERE
+    for sample in samples:
+        assert dict(sample.labels).keys() - {"namespace", "le"} == set(METRICS[family_of(sample)].labels), sample
+
+
+def test_the_page_of_metrics_lists_every_topic() -> None:
     page = (DOCS / "reference/metrics.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| ((?:`tauraft_\w+`(?:, )?)+) \| (\w+) \|", page, flags=re.MULTILINE)
-    documented = {(name, kind) for names, kind in rows for name in re.findall(r"\w+", names)}
-    assert documented == measured | ELSEWHERE
-    assert {name for name, _ in documented} == HELP.keys()
+    assert re.findall(r"^```\{metrics\} (\w+)$", page, flags=re.MULTILINE) == list(BY_TOPIC)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from operator import attrgetter
 
 import tauraft
@@ -27,27 +27,31 @@ def code(cell: str) -> str:
     return found[1]
 
 
-def test_every_option_is_documented_with_its_default_and_the_classes_that_accept_it() -> None:
-    described = {
-        code(name): (code(default), {word.strip() for word in whose.split(",") if word.strip()})
-        for name, default, whose, meaning in table(section(CONFIGURATION, "Options"))
-        if meaning
-    }
+def test_the_reference_has_every_option_with_its_default_and_the_classes_that_accept_it() -> None:
+    listed = {option.name: option for option in load_extension().options()}
     of_all = {"Cluster": config.ClusterOptions, "Node": config.NodeOptions, "Client": config.ClientOptions}
-    names = {kind: {field.name: field.default for field in fields(options)} for kind, options in of_all.items()}
-    for kind, known in names.items():  # some options, such as ``signals``, exist only as arguments
-        for name, parameter in inspect.signature(getattr(tauraft, kind)).parameters.items():
-            if not name.startswith("_"):
-                known.setdefault(name, parameter.default)
-    expected = {}
-    for name in {name for known in names.values() for name in known} - {"namespace"}:
-        defaults = {
-            repr(known[name]) for kind, known in names.items() if name in known and (kind, name) != ("Node", "data_dir")
-        }
-        (default,) = defaults
-        assert default != repr(MISSING)
-        expected[name] = (default, {kind for kind in of_all if name in names[kind]})
-    assert described == expected
+    for kind, options in of_all.items():
+        defaults = {field.name: field.default for field in fields(options) if field.name != "namespace"}
+        assert defaults.keys() <= {name for name, option in listed.items() if kind in option.accepted_by}
+        differing = [name for name, default in defaults.items() if listed[name].default != default]
+        assert differing == (["data_dir"] if kind == "Node" else [])
+    assert listed["signals"][:3] == ("signals", False, ("Cluster", "Client"))
+    assert "```{options}\n```" in section(CONFIGURATION, "Options")
+
+
+def test_an_option_gets_its_own_explanation_and_not_an_earlier_one_that_mentions_it() -> None:
+    meanings = {option.name: option.meaning for option in load_extension().options()}
+    assert "``expect``" in meanings["disposable"] and meanings["expect"].startswith("``expect`` is")
+    assert "read-only" in meanings["stale"]
+
+
+def test_the_reference_of_the_json_api_has_the_fields_of_each_route() -> None:
+    fields_of = {route.title: route.fields for route in load_extension().routes()}
+    assert {"when.op", "then.put.key", "then.delete_prefix"} <= set(fields_of["POST /v1/transactions/kv"]["Body"])
+    assert "claims.expires_in" in fields_of["POST /v1/queues/{queue}/claim"]["Response"]
+    watch = fields_of["GET /v1/watch/kv"]
+    assert "since_revision" in watch["Query"] and "missed" in watch["Response"]
+    assert "```{json-routes}\n```" in (DOCS / "reference/json-routes.md").read_text(encoding="utf-8")
 
 
 def test_the_api_reference_lists_every_public_module() -> None:

@@ -20,6 +20,7 @@ import pytest
 import yaml
 
 from tauraft.config import cluster_options
+from tauraft.http.metric_help import METRICS
 from tauraft.server.replica.maintenance.quota_keeper import capacity_bytes
 from tauraft.server.state_machine import MemoryRow
 from tests.docs.command_lines import why_wrong
@@ -33,9 +34,6 @@ DOCKERFILES = {
     "Dockerfile": '"/src[http]"',
     "app/Dockerfile": '"/src[fsspec]" gunicorn s3fs',
 }  # with what each installs
-NUMBERS = set(
-    re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "reference/metrics.md").read_text(encoding="utf-8"))
-)
 
 
 def test_deployment_files_run_tauraft_up_with_valid_options() -> None:
@@ -56,7 +54,7 @@ def test_commands_mentioned_in_deployment_files_exist(file: Path) -> None:
 @pytest.mark.parametrize("name", ["alerts.yaml", "grafana.json"])
 def test_alerts_and_the_dashboard_use_only_existing_metrics(name: str) -> None:
     asked = {re.sub(r"_(bucket|sum|count)$", "", found) for found in re.findall(r"tauraft_\w+", text_of(name))}
-    assert len(asked) > 10 and asked <= NUMBERS
+    assert len(asked) > 10 and asked <= METRICS.keys()
 
 
 def test_every_alert_has_a_summary_and_a_severity() -> None:

@@ -1,7 +1,7 @@
 """Builds one replica's metrics for ``tauraft_metrics``, ``cluster.metrics()`` and ``/metrics``.
 
 The replica itself only increments counters, and the samples are built on request.
-``tauraft/node/plugins/hook_calls.py`` adds the metrics of the whole node. docs/reference/metrics.md explains each metric.
+``tauraft/node/plugins/hook_calls.py`` adds the metrics of the whole node. ``tauraft/http/metric_help.py`` declares each one.
 """
 
 from __future__ import annotations
