@@ -13,7 +13,17 @@ sys.path[:0] = [str(HERE / "_ext"), str(HERE.parent)]  # the API reference impor
 
 project = "tauraft"
 copyright = "the tauraft authors"  # Sphinx requires this name
-extensions = ["myst_parser", "sphinx.ext.autodoc", "api_links", "api_text", "changelog", "reference", "road", "search"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "api_links",
+    "api_modules",
+    "api_text",
+    "changelog",
+    "reference",
+    "road",
+    "search",
+]
 source_suffix = {".md": "markdown"}
 exclude_patterns = ["_build", "_ext"]
 myst_heading_anchors = 4

@@ -59,7 +59,7 @@ def origin(name: str) -> str | None:
 
 def has_private_constructor(name: str) -> bool:
     """Return whether only tauraft may call the class with this full name."""
-    if name == "tauraft.Primitives":  # the base class of the cluster objects
+    if name in ("tauraft.Primitives", "tauraft.cli.Reader"):  # the first is the base class of the cluster objects
         return True
     return origin(name) is not None and name.removeprefix("tauraft.") not in BUILT_BY_PLUGINS
 
