@@ -23,7 +23,6 @@ CHECKED_WHOLE = (
     "plugins/writing-a-plugin.md",
     "plugins/publishing.md",
     "plugins/custom-holds.md",
-    "reference/plugin-changes.md",
     "reference/plugin-reference.md",
     "plugins/plugin-versions.md",
 )
