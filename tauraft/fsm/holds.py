@@ -81,9 +81,6 @@ class IssuesTokens:
     mistaken for another plugin's. If you used a counter of your own, one of your valid tokens could equal another
     plugin's expired token. A write with that expired token would then be accepted.
 
-    The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
-    it to a plugin that a cluster already runs, make a new version of the state machine.
-
     If the cluster suspends your plugin because of a bug, writes that are fenced with your tokens fail.
     """
 

@@ -273,7 +273,7 @@ def test_the_copys_holds_are_in_sql_and_in_the_metrics(copy: Any) -> None:
         assert list(cluster.sql("SELECT name, token FROM locks")) == [("y", original.token)]
         assert [sample.value for sample in cluster.metrics() if sample.name == "acme_mutex_held"] == [1]
         hold.release()
-        assert list(cluster.sql("SELECT key FROM history WHERE view = 'acme_mutex_holds'")) == [("x",)]
+        assert list(cluster.sql("SELECT key FROM history WHERE view = 'acme_mutex_holds'")) == [("x",), ("x",)]
 
 
 def test_the_copys_holds_are_renewed_or_expire(copy: Any) -> None:

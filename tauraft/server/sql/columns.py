@@ -21,6 +21,7 @@ import dataclasses
 import enum
 import json
 import math
+import re
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -141,20 +142,15 @@ def _cast(expression: str, kind: str) -> str:
 
 def _row_type(schema: Schema) -> SqlType:
     if not isinstance(schema, Record):
-        return _may_be_large(sql_type(schema))
-    return _record([(field.name, _may_be_large(sql_type(field.schema))) for field in schema.fields])
+        return _as_field(sql_type(schema))
+    return _record([(field.name, _as_field(sql_type(field.schema))) for field in schema.fields])
 
 
-def _may_be_large(kind: SqlType) -> SqlType:
+def _as_field(kind: SqlType) -> SqlType:
     if kind.name != "BLOB":
         return kind
     to_json = kind.to_json
-    return dataclasses.replace(
-        kind,
-        to_json=lambda value: (
-            _large_to_json(value) if type(value) is bytes and len(value) > LARGE_BYTES else to_json(value)
-        ),
-    )
+    return dataclasses.replace(kind, to_json=lambda value: (_field_to_json if type(value) is bytes else to_json)(value))
 
 
 def identifier(name: str) -> str:
@@ -229,10 +225,33 @@ def _is_printable(value: bytes) -> bool:
     return value.isascii() and not value.translate(None, _PRINTABLE)
 
 
-def _large_to_json(value: bytes) -> str:
+def _field_to_json(value: bytes) -> str:
+    """Return the JSON of a row's field, in the form that ``history`` shows. ``sql.json_text`` is much slower at that."""
     if _is_printable(value):
+        text = value.decode("ascii")
+        return _quote(text) if '"' in text else f'"{text}"'
+    if len(value) > LARGE_BYTES:
+        return f'"\\{_BASE64}{b2a_base64(value, newline=False).decode("ascii")}"'
+    try:
+        value.decode()
+    except UnicodeDecodeError:
         return bytes_to_json(value)
-    return f'"\\{_BASE64}{b2a_base64(value, newline=False).decode("ascii")}"'
+    if not _READABLE.search(value):
+        return bytes_to_json(value)
+    slots = bytearray(5 * len(value))  # each byte gets five characters, of which the unused ones are then deleted
+    for place, table in enumerate(_SHOWN):
+        slots[place::5] = value.translate(table)
+    return f'"{slots.translate(None, _UNUSED).decode("ascii")}"'
+
+
+def _shown(byte: int) -> bytes:
+    is_plain = byte in _PRINTABLE or byte in b"\t\n\r"
+    return _quote(chr(byte) if is_plain else f"\\x{byte:02X}")[1:-1].encode().ljust(5, _UNUSED)
+
+
+_READABLE: Final = re.compile(rb"[\t\n\r\x20-\x7f]")
+_UNUSED: Final = b"\0"
+_SHOWN: Final = tuple(map(bytes, zip(*map(_shown, range(256)), strict=True)))
 
 
 def any_to_json(value: Any, customs: Mapping[type, Custom] | None = None) -> str:

@@ -17,6 +17,7 @@ from hypothesis import given, settings, strategies as st
 from tauraft.errors import Refused
 from tauraft.fsm.codecs.resolve import schema_of
 from tauraft.protocol.sql_values import pack_rows, unpack_rows, without_naive_times
+from tauraft.server.sql import columns
 from tauraft.server.sql.columns import LARGE_BYTES, any_to_json, describe_table
 from tauraft.server.sql.database import Question
 from tauraft.server.sql.json_text import MACROS, searchable
@@ -212,3 +213,19 @@ def test_a_blob_may_be_written_to_json(desk: Desk) -> None:
 
 def test_a_long_chain_of_json_functions_is_checked_quickly(desk: Desk) -> None:
     assert desk.ask(f"SELECT {'json_extract(' * 30}decode(value){', 0)' * 30} FROM kv LIMIT 1") == [(None,)]
+
+
+def test_a_field_is_written_as_the_history_shows_what_earlier_releases_wrote():
+    values = [
+        bytes(range(256)),
+        bytes(range(128)),
+        "€😀".encode(),
+        "Zoë".encode(),
+        *(bytes([byte]) * 2 for byte in range(256)),
+    ]
+    with duckdb.connect() as connection:
+        connection.execute(MACROS)
+        for to_json in (columns.bytes_to_json, columns._field_to_json):
+            query = f"SELECT {searchable('new')} FROM (SELECT unnest(?) AS new)"
+            shown = connection.execute(query, [list(map(to_json, values))]).fetchall()
+            assert shown == [(columns._field_to_json(value),) for value in values]
