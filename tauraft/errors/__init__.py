@@ -259,10 +259,11 @@ class QuotaExceeded(_Coded):
 
 
 class CommandFailed(TauraftError):
-    """A plugin's handler raised an unexpected exception. The command was rolled back on every replica.
+    """A plugin's handler raised an unexpected exception. The command was rolled back.
 
-    Each member logs the traceback. The message includes the exception's text only if the caller's own process runs the
-    node.
+    The member that ran the handler logs the traceback, once for each place and kind of exception. For a command of your
+    own plugin, that member is the leader. The message includes the exception's text only if the caller's own process
+    runs a node.
     """
 
 

@@ -30,8 +30,7 @@ class KeepsHistory:
     tauraft evicts history when the state approaches its quota, and when a command of any plugin would otherwise be
     refused.
 
-    The mixin changes what log entries do, so it is part of the digest with which members compare their plugins. To add
-    it to a plugin that a cluster already runs, make a new version of the state machine.
+    You can add the mixin to a plugin that a cluster already runs. That needs no new version of the state machine.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
