@@ -152,6 +152,14 @@ def test_a_worker_runs_an_enqueued_task_and_stores_its_result(backend: TauraftBa
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
 
 
+def test_a_traceback_that_is_cut_says_so(backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft_integrations.django.tasks.LONGEST_TRACEBACK", len("address\n"))
+    failed = fail.enqueue()
+    work()
+    failed.refresh()
+    assert failed.errors[0].traceback == "[...]address\n"
+
+
 def test_a_task_that_raises_fails_and_is_not_retried(backend: TauraftBackend) -> None:
     failed, too_much = fail.enqueue(), return_much.enqueue()
     work()

@@ -140,8 +140,10 @@ class Record:
         return replace(self, status=TaskResultStatus.SUCCESSFUL.value, finished_at=_now(), return_value=value)
 
     def failed(self, error: BaseException) -> Record:
-        kind = type(error)
-        told = [f"{kind.__module__}.{kind.__qualname__}", "".join(format_exception(error))[-LONGEST_TRACEBACK:]]
+        kind, traceback = type(error), "".join(format_exception(error))
+        if len(traceback) > LONGEST_TRACEBACK:
+            traceback = f"[...]{traceback[-LONGEST_TRACEBACK:]}"
+        told = [f"{kind.__module__}.{kind.__qualname__}", traceback]
         return replace(self, status=TaskResultStatus.FAILED.value, finished_at=_now(), errors=[*self.errors, told])
 
     def result(self, result_id: str, alias: str) -> TaskResult:
