@@ -65,7 +65,7 @@ class Batch:
 
 class Backlog:
     """Follows ``machine`` until ``close``. It calls ``on_due`` when there is enough to write, and ``on_behind`` after
-    each entry while there is too much.
+    each entry while there is too much, with True if that is over half of the limit.
 
     Unless ``is_recording``, it collects nothing until ``start_recording`` is called, or a plugin is upgraded.
     """
@@ -77,7 +77,7 @@ class Backlog:
         *,
         is_recording: bool,
         on_due: Callable[[], object],
-        on_behind: Callable[[], object],
+        on_behind: Callable[[bool], object],
     ) -> None:
         self._machine, self._on_due, self._on_behind = machine, on_due, on_behind
         self._history_bytes = history_bytes
@@ -183,18 +183,17 @@ class Backlog:
         waiting = [*self.batches, self._open]
         # The largest batch does not count, because waiting cannot make one entry smaller.
         waiting.remove(max(waiting, key=lambda one: max(one.size_bytes / MAX_BYTES, one.changes / MAX_CHANGES)))
-        size_bytes = sum(one.size_bytes for one in waiting)
+        size_bytes, changes = sum(one.size_bytes for one in waiting), sum(one.changes for one in waiting)
+        new_bytes = sum(one.new_bytes for one in waiting)
         held_bytes = size_bytes + (self.writing.size_bytes if self.writing else 0)
-        if (
-            sum(one.changes for one in waiting) > MAX_CHANGES
-            or sum(one.new_bytes for one in waiting) > MAX_BYTES
-            or size_bytes > MAX_BYTES + self._history_bytes
-        ):
+        budget_bytes = max(MIN_BUDGET_BYTES, self.budget_bytes() or 2 * held_bytes)
+        share = max(changes / MAX_CHANGES, new_bytes / MAX_BYTES, size_bytes / (MAX_BYTES + self._history_bytes))
+        if share > 1:
             self.drop("rows changed faster than they could be recorded")
-        elif size_bytes > BEHIND_BYTES and held_bytes > max(MIN_BUDGET_BYTES, self.budget_bytes() or held_bytes):
+        elif size_bytes > BEHIND_BYTES and held_bytes > budget_bytes:
             self.drop("this node has too little memory for the rows that were waiting to be recorded")
         else:
-            self._on_behind()
+            self._on_behind(share > 0.5 or 2 * held_bytes > budget_bytes)
 
     def drop(self, reason: str) -> None:
         """Forget all waiting changes."""

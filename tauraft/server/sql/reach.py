@@ -34,9 +34,13 @@ class Reach(NamedTuple):
         return self.has_files, self.budget_bytes
 
     @property
+    def can_copy(self) -> bool:
+        return self.has_files and not self.has_failed
+
+    @property
     def has_gap(self) -> bool:
         """Whether the member lacks changes that it would store."""
-        return self.has_files and self.start > max(self.dropped, self.horizon)
+        return self.can_copy and self.start > max(self.dropped, self.horizon)
 
     @property
     def certain_horizon(self) -> int | None:
@@ -56,10 +60,15 @@ def joint_start(reaches: Sequence[Reach], revision: int) -> int:
     return revision
 
 
-def horizon_of(own: Reach, others: Sequence[Reach], *, are_all: bool) -> tuple[int, bool]:
-    """Return the cluster's horizon, and whether it may be stored. ``are_all`` says that no member was silent."""
+def horizon_of(
+    own: Reach, others: Sequence[Reach], *, are_all: bool, earlier: Sequence[Reach] = ()
+) -> tuple[int, bool]:
+    """Return the cluster's horizon, and whether it may be stored.
+
+    ``are_all`` says that no member was silent. Otherwise ``earlier`` has the last reports of the silent ones.
+    """
     reaches = [own, *others]
-    _, dropped = max((one.capacity, one.dropped) for one in reaches)
+    _, dropped = max((one.capacity, one.dropped) for one in (*reaches, *earlier))
     stored, missing = max(one.horizon for one in reaches), joint_start(reaches, own.end)
     if are_all and all(one.end >= missing and not one.has_failed for one in reaches):
         return max(dropped, stored, missing), True
@@ -79,4 +88,4 @@ def awaited_copiers(own: Reach, others: Sequence[Reach], horizon: int) -> list[R
         return []
     staying = [one for one in others if not one.is_leaving]
     missing = max(1, joint_start(staying, max(one.end for one in staying)))
-    return [one for one in staying if one.has_gap or (one.has_files and one.end < missing)]
+    return [one for one in staying if one.has_gap or (one.can_copy and one.end < missing)]

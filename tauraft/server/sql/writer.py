@@ -47,7 +47,9 @@ class HistoryWriter:
 
     def reach(self) -> Reach:
         reach = self.history.reach()
-        return Reach(reach.ranges, has_failed=True) if self.has_failed else reach
+        if self._files is not None and self.has_failed:
+            return self._files.reach()._replace(ranges=reach.ranges, has_failed=True)
+        return reach
 
     def close(self) -> None:
         self.mirror.drop()

@@ -27,7 +27,8 @@ def test_a_writer_that_outruns_the_history_is_slowed_and_loses_nothing(tmp_path,
         assert list(cluster.sql("SELECT revision FROM history WHERE key = 'file' ORDER BY 1")) == written
 
 
-def test_a_history_that_hangs_holds_applying_only_for_a_few_seconds():
+@pytest.mark.parametrize(("is_urgent", "longest_s"), [(False, 0.2), (True, 1.0)])
+def test_a_history_that_hangs_holds_applying_only_for_a_few_seconds(is_urgent, longest_s):
     async def story():
         held = []
         one = brake.Brake()
@@ -37,11 +38,13 @@ def test_a_history_that_hangs_holds_applying_only_for_a_few_seconds():
             for _ in range(2):
                 for _ in range(600):
                     await trio.sleep(0.1)
-                    one.engage()
+                    one.engage(is_urgent)
                 one.note_written(is_behind=True)
             tasks.cancel_scope.cancel()
         return held
 
     held = trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert [is_engaged for is_engaged, _ in held] == [True, False] * 2 * brake.MAX_VAIN_WAITS
-    assert all(end - start <= 1.001 for (_, start), (_, end) in zip(held[::2], held[1::2], strict=True))
+    assert [is_engaged for is_engaged, _ in held] == [True, False] * (len(held) // 2)
+    waits = [end - start for (_, start), (_, end) in zip(held[::2], held[1::2], strict=True)]
+    assert max(waits) == pytest.approx(longest_s)
+    assert sum(waits) == pytest.approx(10, abs=0.5)  # the patience returns when a batch is written

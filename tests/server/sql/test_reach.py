@@ -43,6 +43,12 @@ def test_a_horizon_is_not_stored_while_a_member_with_a_larger_budget_may_be_sile
     assert horizon_of(member((80, 100), dropped=80), [], are_all=False) == (80, False)
 
 
+def test_a_larger_budget_counts_also_while_its_member_is_silent_or_cannot_write():
+    small, large = member((80, 100), budget_bytes=10, dropped=80), member((0, 90))
+    assert horizon_of(small, [], are_all=False, earlier=[large])[0] == 0
+    assert horizon_of(small, [member((90, 100), has_failed=True)], are_all=True)[0] == 0
+
+
 def test_a_member_asks_nobody_only_while_no_equal_member_can_have_dropped_anything():
     assert member((0, 100), size_bytes=100).certain_horizon == 0
     assert member((7, 100), horizon=7).certain_horizon == 7

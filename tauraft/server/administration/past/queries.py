@@ -86,7 +86,7 @@ class Queries:
     async def _run_anywhere(
         self, question: Question, arguments: dict[str, Any], reports: Reports, seconds: float
     ) -> Any:
-        keeps_most = all(one.capacity <= reports.own.capacity for one in reports.others.values())
+        keeps_most = not reports.silent and all(one.capacity <= reports.own.capacity for one in reports.others.values())
         try:
             return await self._run_here(question, arguments, seconds, moves_horizon=keeps_most)
         except Compacted as error:

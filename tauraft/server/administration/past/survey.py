@@ -31,6 +31,7 @@ class Survey:
     def __init__(self, replica: Replica, services: NodeServices) -> None:
         self._replica, self._ask = replica, services.ask
         self.is_leaving = self._is_current = False
+        self._last_reports: dict[str, Reach] = {}  # by peer id
 
     async def report(self, arguments: dict[str, Any]) -> Any:
         """Handle the request ``history_reach``. With ``is_urgent``, the caller waits for this member to fill its gaps."""
@@ -74,7 +75,11 @@ class Survey:
         answered = {member.peer_id for member in found}
         members = {*healths, *replica.raft.membership.all_members()} - {replica.me}
         silent = sorted(name_of(replica, member) for member in members if member.peer_id not in answered)
-        horizon, is_final = horizon_of(own, list(found.values()), are_all=self._is_current and not silent)
+        known = self._last_reports | {member.peer_id: reach for member, reach in found.items()}
+        self._last_reports = {member.peer_id: known[member.peer_id] for member in members if member.peer_id in known}
+        earlier = [reach for peer_id, reach in self._last_reports.items() if peer_id not in answered]
+        are_all = self._is_current and not silent
+        horizon, is_final = horizon_of(own, list(found.values()), are_all=are_all, earlier=earlier)
         if is_final and horizon > own.horizon:
             reaches = [own, *found.values()]
             if horizon > max(max(one.dropped, one.horizon) for one in reaches) and any(
