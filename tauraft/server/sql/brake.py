@@ -10,13 +10,18 @@ import trio
 WAIT_S: Final = 0.2  # keepalives are answered only when they are applied, and a session's TTL may be as short as 1 s
 URGENT_WAIT_S: Final = 1.0  # once the backlog has reached half of its limit
 RELEASE_S: Final = 0.005  # after a wait that has timed out, applying continues for this long
+STALL_S: Final = 1.5
 PATIENCE_S: Final = 5.0  # for all waits together, while no batch is written
 
 
 class Brake:
-    """Calls ``on_change`` with True when applying must pause, and with False when it may go on. Run ``run`` as a task."""
+    """Calls ``on_change`` with True when applying must pause, and with False when it may go on. Run ``run`` as a task.
 
-    def __init__(self) -> None:
+    It calls ``on_stall`` after each wait while no batch has been written for ``STALL_S`` of waiting.
+    """
+
+    def __init__(self, on_stall: Callable[[], object]) -> None:
+        self._on_stall = on_stall
         self.on_change: Callable[[bool], object] = lambda is_engaged: None
         self._is_ready = False
         self._engaged, self._caught_up = trio.Event(), trio.Event()
@@ -44,4 +49,6 @@ class Brake:
                 await self._caught_up.wait()
             self.on_change(False)
             if not self._caught_up.is_set():
+                if self._vain_s >= STALL_S:
+                    self._on_stall()
                 await trio.sleep(RELEASE_S)

@@ -164,6 +164,10 @@ class Database:
     def close(self) -> None:
         self._writer.close()
 
+    def abort(self) -> None:
+        """Make the current write fail. Any thread may call this."""
+        self._writer.interrupt()
+
     # Writing, from one thread at a time.
 
     def load_rows(self, lines: bytes) -> None:

@@ -34,7 +34,7 @@ class Mirror:
         self._shown: object = None  # the arguments of the last ``set_history``
         self._views: object = None
         self._owners: dict[str, str] = {}  # the plugin of each view whose changes may be encoded
-        self._has_decoded = False
+        self._has_decoded = self._is_updating = False
 
     @property
     def revision(self) -> int:
@@ -44,6 +44,11 @@ class Mirror:
         if self.database is not None:
             self.database.close()
         self.database, self.is_loaded, self._shown, self._views = None, False, None, None
+
+    def abort_update(self) -> None:
+        """Make an update that is under way fail, so that the history need not wait for it. Any thread may call this."""
+        if self._is_updating and (database := self.database) is not None:
+            database.abort()
 
     def note_gap(self) -> None:
         self.drop()
@@ -133,7 +138,10 @@ class Mirror:
     @contextmanager
     def _dropping_on_failure(self) -> Iterator[None]:
         try:
+            self._is_updating = True
             yield
         except Exception as error:
+            self._is_updating = False
             _log.warning("the SQL database will be reloaded for the next query: %s", str(error) or type(error).__name__)
             self.drop()
+        self._is_updating = False

@@ -185,7 +185,7 @@ class DatabaseProcess:
     """A proxy for a ``database.Database`` that runs in a child process.
 
     ``directory`` contains the sealed (Parquet) history files, or is None if history is not stored on disk. The methods
-    block, so call them in worker threads. Only ``close`` returns quickly and may be called from any thread.
+    block, so call them in worker threads. Only ``close`` and ``abort`` return quickly, and may be called from any thread.
     """
 
     def __init__(self, directory: str | None, memory_bytes: int) -> None:
@@ -264,6 +264,10 @@ class DatabaseProcess:
         self._control.close()
         if hasattr(self, "_writer"):
             self._writer.end.close()
+
+    def abort(self) -> None:
+        self._ending = self._ending or "the node ended it, because it held up the recording of the history"
+        self._process.kill()
 
     def _write(self, method: str, *arguments: Any) -> Any:
         try:

@@ -69,7 +69,7 @@ class Recorder:
         self._open_database = partial(open_database, directory)
         self.has_files = files is not None
         self._budget_bytes = memory_bytes if files is None else files.max_bytes
-        self.brake, self._wake = Brake(), trio.Event()
+        self.brake, self._wake = Brake(lambda: self._writer.mirror.abort_update()), trio.Event()
         self.backlog = Backlog(
             machine,
             self._budget_bytes,

@@ -1,5 +1,7 @@
 """Tests that applying waits for a history that is behind, but not for one that hangs (SAFETY 132)."""
 
+import os
+import signal
 import time
 
 import pytest
@@ -8,6 +10,7 @@ import trio.testing
 
 import tauraft
 from tauraft.server.sql import backlog, brake
+from tauraft.server.sql.process import DatabaseProcess
 from tauraft.server.sql.writer import HistoryWriter
 
 
@@ -27,11 +30,29 @@ def test_a_writer_that_outruns_the_history_is_slowed_and_loses_nothing(tmp_path,
         assert list(cluster.sql("SELECT revision FROM history WHERE key = 'file' ORDER BY 1")) == written
 
 
+@pytest.mark.slow
+def test_a_sql_process_that_hangs_is_ended_before_it_costs_any_history(tmp_path, monkeypatch):
+    def note_child(database):
+        children.append(database.pid)
+        return cursor(database)
+
+    cursor, children = DatabaseProcess.cursor, []
+    monkeypatch.setattr(DatabaseProcess, "cursor", note_child)
+    for name, size in {"BATCH_BYTES": 1_000, "BEHIND_BYTES": 4_000, "MAX_BYTES": 40_000}.items():
+        monkeypatch.setattr(backlog, name, size)
+    monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
+    with tauraft.Cluster("/raft/shop", data_dir=tmp_path / "data", preset="local", expect=1, timeout=60) as cluster:
+        cluster.sql("SELECT 1")
+        os.kill(children[0], signal.SIGSTOP)
+        written = [(cluster.kv.put("file", bytes(1_000)),) for _ in range(100)]
+        assert list(cluster.sql("SELECT revision FROM history WHERE key = 'file' ORDER BY 1")) == written
+
+
 @pytest.mark.parametrize(("is_urgent", "longest_s"), [(False, 0.2), (True, 1.0)])
 def test_a_history_that_hangs_holds_applying_only_for_a_few_seconds(is_urgent, longest_s):
     async def story():
         held = []
-        one = brake.Brake()
+        one = brake.Brake(lambda: None)
         one.on_change = lambda is_engaged: held.append((is_engaged, trio.current_time()))
         async with trio.open_nursery() as tasks:
             tasks.start_soon(one.run)
