@@ -101,7 +101,7 @@ class Readers:
         except Compacted:
             self.reached[f"{kind} refused during faults"] += 1
         except TauraftError as error:
-            if isinstance(error, Refused) and not _is_excusable(error, member.is_stale):
+            if isinstance(error, Refused) and not (member.is_stale and error.code == "not-reached"):
                 raise
             self.reached["query failed during faults"] += 1
         else:
@@ -153,10 +153,6 @@ class Readers:
             return change.revision - random.randrange(2)
         is_first = change.at_us == changes[0].at_us  # the time of the horizon itself may be unknown
         return EPOCH + (change.at_us + random.randint(0 if is_first else -1, 1)) * MICROSECOND
-
-
-def _is_excusable(error: Refused, is_stale: bool) -> bool:
-    return "could not prepare" in str(error) or (is_stale and error.code == "not-reached")
 
 
 class _Member:
