@@ -171,7 +171,7 @@ class _Member:
         # A member that is replaying its log may already have later changes in its files.
         after, up_to = rows.since if since is None else self._revision_of(since), max([seen, *(row[0] for row in rows)])
         self._compare_changes(f"{what}, which begins after {rows.since},", rows, self._record.between(after, up_to))
-        self._check_since_time(rows)
+        self._check_since_time(rows, up_to)
         return rows.since
 
     async def past_history(self, moment: Moment, earliest: int = 0) -> None:
@@ -215,10 +215,11 @@ class _Member:
     def _revision_of(self, moment: Moment) -> int:
         return moment if isinstance(moment, int) else self._record.revision_at_time((moment - EPOCH) // MICROSECOND)
 
-    def _check_since_time(self, rows: Rows) -> None:
+    def _check_since_time(self, rows: Rows, up_to: int) -> None:
+        """Check ``since_time`` against the changes up to ``up_to``. A stale answer cannot know the later ones."""
         if rows.since is not None and rows.since_time is not None:
             at_us = (rows.since_time - EPOCH) // MICROSECOND
-            for one in self._record.changes:
+            for one in self._record.between(0, up_to):
                 if one.at_us > at_us if one.revision <= rows.since else one.at_us < at_us:
                     raise WrongAnswer(f"{self.name} dates revision {rows.since} at {at_us}, which contradicts {one}")
 
