@@ -38,6 +38,6 @@ def test_answers_are_exact_or_refused_while_retention_moves_the_horizon() -> Non
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(20))
 def test_answers_about_the_past_are_exact_or_refused(seed: int) -> None:
-    assert play_history(seed).reached["history answered during faults"] > 0, "the readers did not work"
+    assert play_history(seed, rounds=1).reached["history answered during faults"] > 0, "the readers did not work"
