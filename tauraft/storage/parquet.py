@@ -63,10 +63,13 @@ class Column:
 
 
 class ParquetWriter:
-    """Writes a Parquet file through the ``write`` callback. Call ``add_group`` for each row group, then ``finish``."""
+    """Writes a Parquet file through the ``write`` callback. Call ``add_group`` for each row group, then ``finish``.
 
-    def __init__(self, write: Callable[[bytes], object], columns: Sequence[Column]) -> None:
-        self._write = write
+    A page is compressed if a sample of it shrinks to less than ``max_ratio`` of its size.
+    """
+
+    def __init__(self, write: Callable[[bytes], object], columns: Sequence[Column], *, max_ratio: float = 0.9) -> None:
+        self._write, self._max_ratio = write, max_ratio
         self._columns = columns
         self._offset = 0
         self._groups: list[bytes] = []  # the encoded metadata of each row group
@@ -131,7 +134,7 @@ class ParquetWriter:
         size, codec = len(page), _UNCOMPRESSED
         if size > SMALL_BYTES:
             sample = _gzip(page[:SAMPLE_BYTES])
-            if len(sample) < min(size, SAMPLE_BYTES) * 9 // 10:
+            if len(sample) < min(size, SAMPLE_BYTES) * self._max_ratio:
                 page, codec = sample if size <= SAMPLE_BYTES else _gzip(page), _GZIP
         content = _struct((1, _I32, _int(count)), (2, _I32, _int(_PLAIN)), (3, _I32, _int(_RLE)), (4, _I32, _int(_RLE)))
         head = _struct(

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from tauraft.fsm import Table
 from tauraft.records import dataclass
-from tauraft.server.sql.columns import TableShape, describe_table
+from tauraft.server.sql.columns import LARGE_BYTES, TableShape, describe_table
 from tauraft.server.sql.history import HistoryEnd
 from tauraft.server.sql.lines import UPGRADE, reshaped_by
 from tauraft.server.state_machine import Machine, RevisionChanges, levels
@@ -31,6 +31,7 @@ BATCH_CHANGES: Final = 8_192
 BATCH_BYTES: Final = 4 << 20
 BEHIND_CHANGES: Final = 25_000
 BEHIND_BYTES: Final = 16 << 20
+BEHIND_SHARED_BYTES: Final = 512 << 20  # writing this much takes a few seconds, for which a query would wait
 MAX_CHANGES: Final = 100_000
 # The limit on the size of the new rows that wait to be written. Replaced rows do not count, because they were in memory
 # anyway, and because a large deletion is what people most want to look up afterwards. They are limited only by the size
@@ -52,6 +53,7 @@ class Batch:
     changes: int = 0
     new_bytes: int = 0
     old_bytes: int = 0
+    shared_bytes: int = 0  # of fields that a change has left alone, which must be written but take no more memory
     # These fields are set when the batch is closed.
     end: HistoryEnd = HistoryEnd(0, 0)
     shapes: dict[str, TableShape] = field(default_factory=dict)
@@ -162,9 +164,14 @@ class Backlog:
             self._open.frames.append(frame)
             self._open.changes += len(frame.changes)
         batch = self._open
-        batch.new_bytes += max(machine.applied_bytes - applied_bytes, log.total_bytes - total_bytes - old_bytes)
+        new_bytes = log.total_bytes - total_bytes - old_bytes
+        if old_bytes > LARGE_BYTES and new_bytes > LARGE_BYTES:
+            shared_bytes = min(_shared_bytes(frames), old_bytes)
+            new_bytes, old_bytes = new_bytes - shared_bytes, old_bytes - shared_bytes
+            batch.shared_bytes += 2 * shared_bytes
+        batch.new_bytes += max(machine.applied_bytes - applied_bytes, new_bytes)
         batch.old_bytes += old_bytes
-        if batch.changes >= BATCH_CHANGES or batch.new_bytes + batch.old_bytes >= BATCH_BYTES:
+        if batch.changes >= BATCH_CHANGES or batch.new_bytes + batch.old_bytes + batch.shared_bytes >= BATCH_BYTES:
             self._close(self.position())
         if self.batches:
             self._on_due()
@@ -177,7 +184,8 @@ class Backlog:
     def is_behind(self) -> bool:
         waiting = [*self.batches, self._open]
         size_bytes, changes = sum(one.size_bytes for one in waiting), sum(one.changes for one in waiting)
-        return size_bytes > BEHIND_BYTES or changes > BEHIND_CHANGES
+        shared_bytes = sum(one.shared_bytes for one in waiting)
+        return size_bytes > BEHIND_BYTES or changes > BEHIND_CHANGES or shared_bytes > BEHIND_SHARED_BYTES
 
     def _wait_or_drop(self) -> None:
         waiting = [*self.batches, self._open]
@@ -250,6 +258,18 @@ class Backlog:
             replaced = {one.name for one in (*earlier, *filter(len, current))} - kept
         changes = [one for one in frame.changes if one[0] in kept or not one[0].startswith(f"{plugin}/")]
         return frame._replace(changes=[*changes, (UPGRADE, plugin, kept, replaced)])
+
+
+def _shared_bytes(frames: Sequence[RevisionChanges]) -> int:
+    """Return the size of the text and bytes fields that are the same object in the old and the new row of a change."""
+    return sum(
+        len(value)
+        for frame in frames
+        for _, _, old, new in frame.changes
+        if type(old) is type(new)
+        for name in getattr(new, "__dataclass_fields__", ())
+        if type(value := getattr(new, name, None)) in (bytes, str) and value is getattr(old, name, None)
+    )
 
 
 def _shape_of(table: Table[Any, Any]) -> TableShape:

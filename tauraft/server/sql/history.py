@@ -408,7 +408,7 @@ def seal_lines(source: str, target: str) -> None:
         has_origins = any(line.count(b"\t") >= len(_COLUMNS) for line in lines)
         columns = _COLUMNS + _ORIGIN if has_origins else _COLUMNS
         lines.seek(0)
-        writer = ParquetWriter(sealed.write, columns)
+        writer = ParquetWriter(sealed.write, columns, max_ratio=0.7)  # gzip is slowest on base64, and saves a quarter
         while (changes := _next_changes(lines)) is not None:
             if changes:
                 writer.add_group(_columns_of(changes, len(columns)))

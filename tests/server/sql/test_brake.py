@@ -3,15 +3,34 @@
 import os
 import signal
 import time
+from dataclasses import dataclass, replace
 
 import pytest
 import trio
 import trio.testing
 
 import tauraft
+from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.server.sql import backlog, brake
 from tauraft.server.sql.process import DatabaseProcess
 from tauraft.server.sql.writer import HistoryWriter
+from tests.primitives.harness import Harness
+from tests.server.sql.recorded_machine import desk_at
+
+
+@dataclass(frozen=True)
+class Page:
+    text: bytes
+    views: int = 0
+
+
+class Pages(FSM, name="acme.pages"):
+    pages: Table[str, Page]
+
+    @applies
+    def view(self, context: Context) -> None:
+        page = self.pages.get("home") or Page(bytes(200_000))
+        self.pages["home"] = replace(page, views=page.views + 1)
 
 
 @pytest.mark.slow
@@ -69,3 +88,12 @@ def test_a_history_that_hangs_holds_applying_only_for_a_few_seconds(is_urgent, l
     waits = [end - start for (_, start), (_, end) in zip(held[::2], held[1::2], strict=True)]
     assert max(waits) == pytest.approx(longest_s)
     assert sum(waits) == pytest.approx(10, abs=0.5)  # the patience returns when a batch is written
+
+
+def test_a_counter_in_a_large_row_does_not_count_as_being_behind(tmp_path):
+    with desk_at(tmp_path, replica=Harness(Pages)) as desk:
+        session = desk.replica.open()
+        for _ in range(100):
+            session.run(Pages.view())
+        assert not desk.recorder.backlog.is_behind
+        assert sum(batch.shared_bytes for batch in desk.recorder.backlog.batches) > backlog.BEHIND_BYTES

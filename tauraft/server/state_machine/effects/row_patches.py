@@ -29,6 +29,14 @@ def patched(old: bytes, patch: list[Any]) -> bytes | None:
     return new if crc32(new) == checksum else None
 
 
+def share_fields(old: Any, new: Any) -> None:
+    """Let a row that was just decoded use the old row's equal text and bytes, so that kept changes take little memory."""
+    for name in getattr(new, "__dataclass_fields__", ()):
+        value, earlier = getattr(new, name, None), getattr(old, name, None)
+        if type(value) in (bytes, str) and type(earlier) is type(value) and earlier == value:
+            object.__setattr__(new, name, earlier)
+
+
 def _parts(old: bytes, start: int, end: int, new: bytes, depth: int) -> Iterator[bytes | tuple[int, int]]:
     """Yield the parts that build ``new`` from ``old[start:end]``."""
     before = old[start:end]

@@ -13,7 +13,7 @@ from tauraft.fsm.tables.undeclared import undeclared_table
 from tauraft.server.state_machine.batch import Batch
 from tauraft.server.state_machine.change_log import RevisionChanges
 from tauraft.server.state_machine.effects.format import Effects, EncodedRow
-from tauraft.server.state_machine.effects.row_patches import patched
+from tauraft.server.state_machine.effects.row_patches import patched, share_fields
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.sessions.answers import Answers
 from tauraft.server.state_machine.sessions.changes import KINDS, write_change
@@ -78,6 +78,7 @@ class EffectsWriter:
         for place, key_data, data in rows:
             table = tables[place]
             key = table.key_codec.decode(key_data)
+            old = ABSENT
             if type(data) is list:
                 old = table.rows.get(key, ABSENT)
                 data = None if old is ABSENT else patched(table.row_codec.encode_accepted(old), data)
@@ -88,6 +89,8 @@ class EffectsWriter:
                 change = table.name, key, table.put_accepted(key, ABSENT), ABSENT
             else:
                 row = table.row_codec.decode(data)
+                if old is not ABSENT:
+                    share_fields(old, row)
                 change = table.name, key, table.put_accepted(key, row, len(key_data) + len(data)), row
             untrack(change)
             changes.append(change)
