@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 from io import BytesIO
 from zoneinfo import ZoneInfo
 
 import pytest
+from dateutil import tz
 
 import tauraft
 from tauraft.testing import MemoryCluster
@@ -48,7 +50,7 @@ def test_a_start_in_a_zone_without_a_name_needs_a_timezone():
     ("spec", "earlier", "delay", "is_kept"),
     [
         pytest.param("@every 1h", HOUR / 2, timedelta(), True, id="now"),
-        pytest.param("@every 1h", HOUR / 2, timedelta(seconds=30), True, id="soon"),
+        pytest.param("@every 1h", HOUR / 2, timedelta(seconds=50), False, id="soon"),
         pytest.param("@every 1h", HOUR / 2, HOUR, False, id="a later start"),
         pytest.param("@every 1h", HOUR / 2, -HOUR / 4, False, id="a fixed start in the past"),
         pytest.param("@every 1h", -HOUR / 2, timedelta(), False, id="an earlier start"),
@@ -63,6 +65,15 @@ def test_a_declared_start_in_the_present_does_not_postpone_an_interval(spec, ear
         cluster.cron(spec, name="job", start=now + delay)(print)
         assert cluster.schedules.get("job").start == (now - earlier if is_kept else now + delay)
     assert ("changed the declaration" in caplog.text) != is_kept
+
+
+def test_a_start_in_a_zone_without_a_name_is_refused_with_advice(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "daylight", 1)
+        patch.setattr(time, "altzone", time.timezone - 3_600)
+        zone = tz.tzlocal()
+    with pytest.raises(tauraft.InvalidSpec, match="so pass timezone"):
+        read_spec(timedelta(days=1), None, datetime(2026, 1, 5, 9, tzinfo=zone))
 
 
 def outdated() -> Put:

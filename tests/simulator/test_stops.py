@@ -8,12 +8,13 @@ from unittest.mock import patch
 import pytest
 import trio
 
+import tauraft
 from tauraft.fsm import FSM, Context, QueryContext, Table, answers, applies
 from tauraft.limits import SECOND_NS
 from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.server.service import command_service, pending_commands
 from tauraft.simulator.world import World, run_world
-from tauraft.testing import SimulatedCluster
+from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft_primitives.kv.messages import Count, Keys, Put
 from tests.simulator.chaos.forced import gaps
 
@@ -221,3 +222,19 @@ def test_a_jump_of_the_leaders_boot_clock_alone_expires_nothing():
         assert await client.query(Seats.seats(), 30) == ["kept"]
 
     play(story, 3)
+
+
+class Codes(FSM, name="test.codes"):
+    codes: Table[str, int]
+
+    @applies
+    def issue(self, context: Context, names_clock: bool) -> None:
+        context.schedule("first", timedelta(seconds=1), Codes.issue(True))
+        context.schedule("code", context.data_ns + 10**10, Codes.issue(True), clock="data" if names_clock else None)
+
+
+def test_a_deadline_that_was_computed_from_the_data_clock_must_name_its_clock():
+    with MemoryCluster(plugins=[Codes]) as cluster:
+        cluster.submit(Codes.issue(True))
+        with pytest.raises(tauraft.CommandFailed, match='pass clock="data"'):
+            cluster.submit(Codes.issue(False))

@@ -81,7 +81,8 @@ def _name_of_object(zone: tzinfo) -> str:
     if path := re.fullmatch(r"tzfile\('(.+)'\)", repr(zone)):
         file = os.path.realpath(path[1]) if path[1].endswith("localtime") else path[1]
         return file.rpartition("zoneinfo/")[2]
-    offset, label = zone.utcoffset(None), zone.tzname(None) or ""
+    offset = zone.utcoffset(None)
+    label = "" if offset is None else zone.tzname(None) or ""
     # ``datetime.now().astimezone().tzinfo`` is a fixed offset with a label such as CEST. It is wrong for half the year.
     if offset is None or (label.isalpha() and label != "UTC"):
         raise ValueError(f"the time zone {zone!r:.100} does not say which place it belongs to; {_ADVICE}")

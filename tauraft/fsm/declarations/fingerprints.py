@@ -8,8 +8,10 @@ replicas must never be required to agree on it.
 from __future__ import annotations
 
 import dis
+import re
 from contextlib import suppress
 from enum import Enum
+from functools import cache
 from hashlib import blake2b
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
@@ -19,6 +21,7 @@ from tauraft.fsm import FSM
 from tauraft.fsm.methods import MessageMethod
 
 MAX_ITEMS: Final = 1_000  # a larger constant is compared only by its length
+_CACHED_FUNCTION: Final = type(cache(len))
 _KNOWN: Final = WeakKeyDictionary[type[FSM], bytes]()
 
 
@@ -55,6 +58,10 @@ class _Describer:
                 return len(value)
             items = [self.describe(one) for one in (value.items() if kind is dict else value)]
             return items if kind in (tuple, list) else sorted(items, key=ascii)
+        if kind is re.Pattern:
+            return value.pattern, value.flags
+        if kind is _CACHED_FUNCTION:
+            return self.describe(value.__wrapped__)
         if kind is MessageMethod:
             return self.describe(value.function)
         if kind in (staticmethod, classmethod, property):

@@ -25,13 +25,11 @@ from tauraft.limits import MAX_KEY_BYTES
 from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.tables import MissingRow, TimerRow
-from tauraft.server.state_machine.timers import END
+from tauraft.server.state_machine.timers import END, FAILED_NS, KEPT_NS
 from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
 from tauraft.util.logs import get_logger
 from tauraft.util.names import is_bundled
 
-KEPT_NS: Final = END - (1 << 32)  # This leaves space for ``Timers.schedule`` to spread equal deadlines.
-FAILED_NS: Final = END - (1 << 31)  # from here on, the timers were kept because their handlers failed
 MAX_RETRIED: Final = 5_000  # by one command
 MAX_MARKS: Final = 16  # in one timer's row
 _SUSPENDED: Final = b"suspended"  # the code mark of a plugin that cannot run

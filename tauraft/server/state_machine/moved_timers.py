@@ -12,9 +12,9 @@ from typing import Final
 from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.protocol.system import MoveTimers
 from tauraft.server.state_machine.hold_off import has_holds
-from tauraft.server.state_machine.kept_timers import KEPT_NS
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.tables import TimerRow
+from tauraft.server.state_machine.timers import KEPT_NS
 from tauraft.util.names import SYSTEM, is_bundled
 
 PORTION: Final = 500

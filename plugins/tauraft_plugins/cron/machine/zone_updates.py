@@ -102,7 +102,7 @@ class ZoneUpdates(Firing):
         if old.zone_edition != edition:
             row = self._table_of(old)[job] = replace(old, schedule=without_zone(schedule), zone_edition=edition)
             new, before = self._with_zone(row), self.stands[job]
-            stand = carried_over(self._with_zone(old), new, before)
+            stand = carried_over(self._with_zone(old), new, before, context.wall_ns // 1_000)
             # The timer of a job whose times stay the same may be in the middle of making up for missed runs.
             if stand != before or next_undecided(new, stand, stand.mark_us) != stand.next_us:
                 self._schedule_next_tick(job, row, stand, context)

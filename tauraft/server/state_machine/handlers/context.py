@@ -41,12 +41,13 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 class CommandContext:
     """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
 
-    __slots__ = ("_machine", "_random", "attachments", "caller", "fsm", "index", "message", "proposer",
-                 "revision", "sequence", "session", "term")  # fmt: skip
+    __slots__ = ("_data_reader", "_machine", "_now_reader", "_random", "attachments", "caller", "fsm", "index",
+                 "message", "proposer", "revision", "sequence", "session", "term")  # fmt: skip
 
     def __init__(self, machine: Runner) -> None:
         self._machine = machine
         self._random: Random | None = None
+        self._data_reader = self._now_reader = ""  # the plugin that has last read each clock during this command
         self.revision = self.index = self.term = 0
         self.session: int | None = None
         self.sequence = 0
@@ -61,6 +62,7 @@ class CommandContext:
     def enter(self, fsm: str, session: int | None, sequence: int, revision: int, message: Message[Any] | None) -> None:
         self.fsm, self.session, self.sequence, self.revision, self.message = fsm, session, sequence, revision, message
         self._random = None
+        self._data_reader = self._now_reader = ""
 
     @property
     def random(self) -> Random:
@@ -74,7 +76,7 @@ class CommandContext:
 
     @property
     def now_ns(self) -> int:
-        machine = self._machine
+        machine, self._now_reader = self._machine, self.fsm
         if (fired := machine.lanes.fired) is not None and fired.row.cluster_ns > machine.now_ns:
             machine.wait_for_cluster_clock(self.fsm)
         return machine.now_ns
@@ -85,6 +87,10 @@ class CommandContext:
 
     @property
     def data_ns(self) -> int:
+        self._data_reader = self.fsm
+        return self._data_ns()
+
+    def _data_ns(self) -> int:
         machine = self._machine
         if machine.lanes.running is None and not machine.system.passes.rows:
             return machine.data_ns
@@ -95,10 +101,10 @@ class CommandContext:
         return self.session is None
 
     def has_passed(self, data_ns: int) -> bool:
-        return data_ns <= self.data_ns
+        return data_ns <= self._data_ns()
 
     def is_overdue(self, key: str) -> bool:
-        return _is_overdue(self._machine, self.fsm, key, self.data_ns)
+        return _is_overdue(self._machine, self.fsm, key, self._data_ns())
 
     def wait_for_timers(self) -> None:
         self._machine.wait_for_timers(self.fsm)
@@ -166,7 +172,13 @@ class CommandContext:
             at_ns, clock = deadline_of(at_ns, clock, self._machine.now_ns, self._machine.data_ns)
         elif not is_bundled(self.fsm) and (fsm := self._machine.fsms.get(self.fsm)) is not None:
             _, handler = self._machine.monitor.running or ("", "")
-            now_ns = self.data_ns if clock == "data" else self._machine.now_ns
+            is_from_data_clock = self._data_reader == self.fsm and not self._now_reader
+            if clock is None and is_from_data_clock and self.level >= levels.HAS_LANES:
+                raise TypeError(
+                    "a deadline without clock= is on the cluster clock, but this handler has read only context.data_ns, "
+                    'which outages put ahead of it; pass clock="data" or clock="cluster"'
+                )
+            now_ns = self._data_ns() if clock == "data" else self._machine.now_ns
             self._machine.timer_units.check(
                 type(fsm), handler, command.tag, at_ns, clock == "wall", now_ns, self.wall_ns
             )
@@ -187,7 +199,7 @@ class CommandContext:
         elif self.level < levels.HAS_LANES:
             clock_ns, seen_ns = machine.wall_ns, machine.present.seen_by(self.fsm, machine.wall_ns)
         else:
-            clock_ns = seen_ns = self.wall_ns if clock == "wall" else self.data_ns
+            clock_ns = seen_ns = self.wall_ns if clock == "wall" else self._data_ns()
         if at_ns > seen_ns or (clock != "cluster" and self._continues_pass(key, seen_ns - at_ns)):
             return at_ns
         # Without a delay, a timer that keeps rescheduling itself in the past would starve all other timers.

@@ -15,7 +15,10 @@ from tauraft.protocol.delegation import Attempt
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.sessions.store import Session, Sessions
 from tauraft.server.state_machine.tables import System
+from tauraft.server.state_machine.timers import FAILED_NS
 from tauraft.util.names import SYSTEM
+
+_FAILED = "failed timers"
 
 
 class NotYet(Exception):
@@ -50,15 +53,18 @@ def check_commands(new: FSM, old: FSM, system: System, sessions: Sessions, regis
     found = Counter[tuple[str, str]]()
     starts = tuple(pack_bytes([name, tag, {}])[:-1] for tag in removed - new.tags)  # faster than decoding every timer
     for table in (system.timers, system.wall_timers, system.data_timers):
-        timers = [row for row in dict.values(table.rows) if row.payload.startswith(starts)]
-        found.update((names_of(row.payload)[1], "timers") for row in timers)
+        for (deadline_ns, _), row in dict.items(table.rows):
+            if row.payload.startswith(starts):
+                has_failed = table is system.timers and deadline_ns >= FAILED_NS
+                found[names_of(row.payload)[1], _FAILED if has_failed else "timers"] += 1
     for payload, what in _commands_apart_from_timers(system, sessions, registry):
         fsm, tag = names_of(payload)
         if fsm == name and tag in removed:
             found[tag, what] += 1
     if found:
         listed = ", ".join(f"{tag} ({what}: {count})" for (tag, what), count in sorted(found.items()))
-        raise NotYet(f"it has no handler for commands that are in flight: {listed}; keep those handlers, or wait")
+        ending = ", and let them do nothing for a failed timer" if _FAILED in listed else ", or wait"
+        raise NotYet(f"it has no handler for commands that are in flight: {listed}; keep those handlers{ending}")
 
 
 def uses_of(name: str, tag: str, system: System, sessions: Sessions, registry: Registry) -> str:

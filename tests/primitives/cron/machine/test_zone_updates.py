@@ -14,6 +14,7 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine.zone_updates import BATCH
 from tauraft_primitives.cron.messages import (
     Declare,
+    History,
     ListZones,
     NextTicks,
     Pause,
@@ -212,3 +213,12 @@ def test_each_day_has_one_run_whenever_the_rules_change(spec, seed):
             send(replica, UpdateZones((ZoneRules(PLACE, read_zone(name)[0], str(replica.wall_ns * 2)),)))
     replica.advance(7 * 3_600)
     assert [row.scheduled_at.day for row in rows(replica)] == list(range(15, 27))
+
+
+def test_a_run_that_new_rules_put_into_the_past_is_not_skipped():
+    replica = Harness(Cron)
+    send(replica, Declare("job", in_place("0 9 * * *", rules(8, "2025a")), Policy(misfire="skip")))
+    replica.advance(found(replica, "job").next_at.timestamp() - replica.machine.wall_ns / 1e9 - 1_800)
+    send(replica, UpdateZones((rules(7, "2026a"),)))
+    (tick,) = replica.query(History("job"))
+    assert (tick.scheduled_at.hour, tick.state) == (16, "FIRED")
