@@ -268,7 +268,7 @@ def _shared_bytes(frames: Sequence[RevisionChanges]) -> int:
         for _, _, old, new in frame.changes
         if type(old) is type(new)
         for name in getattr(new, "__dataclass_fields__", ())
-        if type(value := getattr(new, name, None)) in (bytes, str) and value is getattr(old, name, None)
+        if isinstance(value := getattr(new, name, None), bytes | str) and value is getattr(old, name, None)
     )
 
 
