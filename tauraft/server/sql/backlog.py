@@ -262,14 +262,14 @@ class Backlog:
 
 def _shared_bytes(frames: Sequence[RevisionChanges]) -> int:
     """Return the size of the text and bytes fields that are the same object in the old and the new row of a change."""
-    return sum(
-        len(value)
-        for frame in frames
-        for _, _, old, new in frame.changes
-        if type(old) is type(new)
-        for name in getattr(new, "__dataclass_fields__", ())
-        if isinstance(value := getattr(new, name, None), bytes | str) and value is getattr(old, name, None)
-    )
+    total = 0
+    for frame in frames:
+        for _, _, old, new in frame.changes:
+            for name in getattr(new, "__dataclass_fields__", ()):
+                value = getattr(new, name, None)
+                if isinstance(value, bytes | str) and value is getattr(old, name, None):
+                    total += len(value)
+    return total
 
 
 def _shape_of(table: Table[Any, Any]) -> TableShape:
