@@ -267,7 +267,7 @@ def _shared_bytes(frames: Sequence[RevisionChanges]) -> int:
         for _, _, old, new in frame.changes:
             for name in getattr(new, "__dataclass_fields__", ()):
                 value = getattr(new, name, None)
-                if isinstance(value, bytes | str) and value is getattr(old, name, None):
+                if value is getattr(old, name, None) and isinstance(value, bytes | str):
                     total += len(value)
     return total
 
