@@ -1,7 +1,8 @@
 """Records which holds' ``with`` blocks enclose the running code, so that a lost block's calls can be refused (SAFETY 81).
 
 The record is a context variable, which a task inherits from the code that starts it. A generator can be resumed in
-another context, so its blocks are also recorded by its frame. ``facade.tenure`` decides when a block's calls are refused.
+another context, so its blocks are also recorded by its frame. ``facade.engine_tenure`` decides when a block's calls
+are refused.
 """
 
 from __future__ import annotations

@@ -24,10 +24,10 @@ from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.engine.processes import job_process
 from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
+from tauraft.facade.engine_tenure import EngineTenure
 from tauraft.facade.sigterm import AsyncSigtermGuard
 from tauraft.facade.sql_calls import check_aware, sql_arguments, sql_rows
 from tauraft.facade.status import member_of, status_of
-from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count, check_revision
 from tauraft.fsm.declarations.misuse import misplaced_arguments

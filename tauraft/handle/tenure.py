@@ -1,4 +1,7 @@
-"""The interface through which a handle learns how long it may rely on a hold. ``facade.tenure`` implements it."""
+"""The interface through which a handle learns how long it may rely on a hold.
+
+``facade.engine_tenure`` implements it.
+"""
 
 from __future__ import annotations
 

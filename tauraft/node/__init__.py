@@ -2,5 +2,5 @@
 
 Only one process at a time runs the node of a data directory. The loose modules follow its life, from ``host`` through
 ``namespace`` and ``participant`` to ``shutdown``, and begin new clusters. The other features are in ``backups/``,
-``joining/``, ``plugins/`` and ``replay/``.
+``joining/``, ``plugins/`` and ``edited_code/``.
 """

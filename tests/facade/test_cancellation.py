@@ -182,7 +182,7 @@ OURS = (
     "tauraft/holds",
     "tauraft/facade/caller_core.py",
     "tauraft/facade/lifecycle.py",
-    "tauraft/facade/tenure.py",
+    "tauraft/facade/engine_tenure.py",
     "tauraft/facade/_blocking/caller.py",
     "tauraft/engine/bridge/",
     "tauraft/engine/engine.py",

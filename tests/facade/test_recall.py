@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from tauraft import errors
 from tauraft.facade.caller_core import CallerCore
-from tauraft.facade.tenure import EngineTenure, RecallListener
+from tauraft.facade.engine_tenure import EngineTenure, RecallListener
 from tauraft.fsm import Command
 from tauraft.fsm.codecs.payloads import encode_answer
 from tauraft.handle import Recall

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 import trio
 
-from tauraft.node.replay.replay_check import SAVE_EVERY_S
+from tauraft.node.edited_code.replay_check import SAVE_EVERY_S
 from tauraft.simulator.world import run_world
 from tauraft_primitives.counters.messages import Add, Count
 from tests.simulator.chaos.batches import quickly

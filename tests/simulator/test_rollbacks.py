@@ -12,7 +12,7 @@ from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Transaction
 from tauraft.server.replica import HealthState, ObservedHealth
 from tauraft.server.replica.maintenance import migrator
-from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.server.state_machine import levels
 from tauraft.testing import SimulatedCluster, UpgradeFailed
 

@@ -23,7 +23,7 @@ def reset_plugin(target: Target, name: str) -> None:
     """
     from tauraft.config import cluster_options
     from tauraft.node import directory_swap
-    from tauraft.node.replay.plugin_reset import PluginReset
+    from tauraft.node.edited_code.plugin_reset import PluginReset
     from tauraft.node.stopped_node import stopped_node
     from tauraft.storage.data_dir import NamespacePaths, encode_namespace
     from tauraft.storage.file_system import RealFileSystem

@@ -25,10 +25,10 @@ from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.engine.processes import job_process
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
+from tauraft.facade.engine_tenure import EngineTenure
 from tauraft.facade.sigterm import SigtermGuard
 from tauraft.facade.sql_calls import check_aware, sql_arguments, sql_rows
 from tauraft.facade.status import member_of, status_of
-from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count, check_revision
 from tauraft.fsm.declarations.misuse import misplaced_arguments

@@ -1,7 +1,7 @@
 """Recognizes the commands that end one of a session's holds or set its TTL, before they are sent (SAFETY 80).
 
 Handles declare these commands through ``Tenure``. A command is recognized by its payload, so it does not matter who
-submits it, or whether it is part of a transaction. ``tenure.py`` decides what each one means for the hold.
+submits it, or whether it is part of a transaction. ``engine_tenure.py`` decides what each one means for the hold.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tauraft.fsm.declarations.options import MessageOptions
 from tauraft.limits import MAX_PART_DEPTH
 
 if TYPE_CHECKING:
-    from tauraft.facade.tenure import EngineTenure
+    from tauraft.facade.engine_tenure import EngineTenure
 
 
 class HoldCommands:

@@ -11,7 +11,7 @@ renewals are retried until their deadlines pass.
 
 A renewed ttl counts from a time taken just before the renewal was sent, not from the answer (SAFETY 2).
 
-``tenure.py`` keeps each hold's deadline, and declares the hold lost when the deadline passes.
+``engine_tenure.py`` keeps each hold's deadline, and declares the hold lost when the deadline passes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tauraft.client.session import Session
     from tauraft.engine.bridge import SignalState
     from tauraft.engine.engine import Engine
-    from tauraft.facade.tenure import EngineTenure
+    from tauraft.facade.engine_tenure import EngineTenure
 
 # The maximum number of renewals in one command. This many take about as long to apply as one client is allowed to delay
 # other clients (``limits.SHARED_NS``).

@@ -11,7 +11,7 @@ RELEASED The holder has ended it deliberately.                         fails    
 ======== ============================================================= =========== ====================
 
 Only ENDING can return to HELD. The state is derived and never stored, because it depends on the clock, and because
-several threads write the facts in ``tenure.py`` without a lock.
+several threads write the facts in ``engine_tenure.py`` without a lock.
 """
 
 from __future__ import annotations

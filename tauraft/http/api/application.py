@@ -26,7 +26,6 @@ from tauraft.errors import CommandFailed, NoLeader, Refused, TauraftError, TooLa
 from tauraft.facade.api_tokens.keys import served_keys
 from tauraft.facade.delegate import Delegate
 from tauraft.http.api import failures
-from tauraft.http.api.admission import RecentTokens, authorized_events, while_authorized
 from tauraft.http.api.calls import HttpCall
 from tauraft.http.api.contributions import endpoints_of
 from tauraft.http.api.endpoints import EVENT_ID, MAX_BODY_BYTES, Endpoint, encode
@@ -34,6 +33,7 @@ from tauraft.http.api.keyring import Keyring
 from tauraft.http.api.openapi import describe
 from tauraft.http.api.proxies import longest_wait_s
 from tauraft.http.api.request_metrics import ROUTE
+from tauraft.http.api.revoked_tokens import RecentTokens, authorized_events, while_authorized
 from tauraft.http.api.shares import SharedLimit
 from tauraft.http.api.unsupported import check_headers
 from tauraft.http.connections import HAS_ARRIVED, IS_AUTHENTICATED, IS_LONG

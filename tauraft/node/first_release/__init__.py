@@ -29,7 +29,7 @@ from tauraft.errors import DataDirectoryError, PluginMissing
 from tauraft.fsm import Table
 from tauraft.fsm.tables.loading import load_rows
 from tauraft.node import directory_swap
-from tauraft.node.replay.stopped_log import Tally, commands_in
+from tauraft.node.edited_code.stopped_log import Tally, commands_in
 from tauraft.server.state_machine import Machine, PreparedState, Registry, read_header
 from tauraft.storage.data_dir import HALTED_FILE
 from tauraft.storage.file_system import FileSystem, read_whole

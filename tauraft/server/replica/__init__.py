@@ -31,7 +31,7 @@ from tauraft.server.replica.diagnostics.rival_clusters import RIVAL_SILENCE_NS, 
 from tauraft.server.replica.gate import Gate
 from tauraft.server.replica.health.states import HealthState, ObservedHealth, spare_voters
 from tauraft.server.replica.idle.coalescer import Coalescer
-from tauraft.server.replica.maintenance.old_versions import RETIRED, versions_of
+from tauraft.server.replica.maintenance.old_plugin_versions import RETIRED, versions_of
 from tauraft.server.replica.maintenance.periodic import Whereabouts
 from tauraft.server.replica.maintenance.quota_keeper import MAX_AUTOMATIC_BYTES, capacity_bytes
 from tauraft.server.replica.opening import open_replica

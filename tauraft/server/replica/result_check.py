@@ -36,7 +36,7 @@ class ResultCheck:
 
     def __init__(self, raft: Raft, machine: Machine, store: LogStore) -> None:
         self.replay_end: Index = 0  # the log's last index at the start, or 0 if there is no replay to check any more
-        # ``node.replay.replay_check`` sets the next four attributes.
+        # ``node.edited_code.replay_check`` sets the next four attributes.
         self.check_saved: Callable[[], object] = lambda: None  # called after each replayed entry
         self.forget_saved: Callable[[], object] = lambda: None
         self.saved_at: Index = 0

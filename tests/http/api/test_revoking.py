@@ -16,7 +16,7 @@ from tauraft.cli.commands.key import revoke
 from tauraft.errors import InvalidArgument, Refused
 from tauraft.facade.delegate import Delegate
 from tauraft.http import create_token
-from tauraft.http.api import admission
+from tauraft.http.api import revoked_tokens
 from tauraft.http.tokens import Verifier
 from tauraft.keys import Rank
 from tauraft_primitives.kv.messages import Get, Put
@@ -74,7 +74,7 @@ def test_the_cluster_refuses_a_revoked_token_that_a_server_has_let_through(
 def test_a_stream_gets_no_change_that_was_made_after_the_revocation(
     api: Served, token: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "RECHECK_S", 600)
+    monkeypatch.setattr(revoked_tokens, "RECHECK_S", 600)
     with api.watch("/watch/kv?key=watched", token=token) as events:
         next(events)
         api.cluster.revoke_token(token)
@@ -87,7 +87,7 @@ def test_a_stream_gets_no_change_that_was_made_after_the_revocation(
 def test_a_silent_stream_and_a_wait_end_when_the_caller_is_refused(
     api: Served, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "RECHECK_S", 0.02)
+    monkeypatch.setattr(revoked_tokens, "RECHECK_S", 0.02)
     token = create_token(KEY.secret, code)
     session = api.ok("POST", "/sessions", {"ttl": 600}, token=token)["session"]
     with api.cluster.lock(code), api.watch("/watch/kv?key=silent", token=token) as events:
@@ -104,7 +104,7 @@ def test_a_silent_stream_and_a_wait_end_when_the_caller_is_refused(
 def test_a_wait_does_not_return_an_item_that_was_put_after_the_revocation(
     api: Served, token: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "RECHECK_S", 600)
+    monkeypatch.setattr(revoked_tokens, "RECHECK_S", 600)
     session = api.ok("POST", "/sessions", {"ttl": 600}, token=token)["session"]
     waiting = api.begin("POST", "/queues/late/claim?wait=20", token=token, tauraft_session=session)
     wait_until(lambda: api.cluster.browse("tauraft_queues_waiters").items, "the request waits")

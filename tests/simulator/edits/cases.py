@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from tauraft.node.replay.replay_check import SAVE_EVERY_S
+from tauraft.node.edited_code.replay_check import SAVE_EVERY_S
 from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.counters.messages import Add

@@ -10,7 +10,7 @@ from tauraft.commands import Put
 from tauraft.errors import PluginSuspended
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
 from tauraft.protocol.system import Suspend
-from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.testing.rolling_upgrade import UpgradeFailed, restart_with
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2, started, version_of
 

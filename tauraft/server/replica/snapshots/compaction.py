@@ -108,7 +108,8 @@ class Compaction:
         self._raft, self._log, self._machine, self._results = raft, log, machine, results
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel
         self.snapshot_commands = snapshot_commands
-        self.owed_index: Index = 0  # a graceful shutdown leaves a snapshot that includes this entry (``old_versions``)
+        # A graceful shutdown leaves a snapshot that includes this entry (``old_plugin_versions``).
+        self.owed_index: Index = 0
         self.lacks_space = False  # whether the last attempt of the background task found the disk full
         self._retention = LogRetention(log.store.first_index - 1, log.snapshot.index)
         self.wrote = self._retention.wrote

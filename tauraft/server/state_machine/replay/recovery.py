@@ -2,7 +2,7 @@
 
 From level 8 on, only a migration needs that code. Older entries need it, and clients name their revisions in later
 commands, as session ids, tokens and conditions. This replay therefore tries to give out the original revisions. It cannot
-always succeed, so ``node.replay.stopped_log`` checks the result. No replica runs this code.
+always succeed, so ``node.edited_code.stopped_log`` checks the result. No replica runs this code.
 """
 
 from __future__ import annotations

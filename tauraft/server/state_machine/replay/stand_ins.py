@@ -1,6 +1,6 @@
 """Lets a log be replayed although some of its plugins are edited or missing, so that their data can then be deleted.
 
-No replica runs with these classes. Their results may be wrong, so ``node.replay.stopped_log`` checks them.
+No replica runs with these classes. Their results may be wrong, so ``node.edited_code.stopped_log`` checks them.
 """
 
 from __future__ import annotations

@@ -25,10 +25,10 @@ from tauraft.errors import DataDirectoryError, InvalidArgument, PluginMissing
 from tauraft.fsm.codecs.codec import names_of
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.packing import unpack_bytes
+from tauraft.node.edited_code.stopped_log import StoppedLog, continues_from, membership_after
 from tauraft.node.evidence_file import EvidenceFile, SavedEvidence
 from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
-from tauraft.node.replay.stopped_log import StoppedLog, continues_from, membership_after
 from tauraft.protocol.system import Activate, Resume, Retire
 from tauraft.server.replica import SnapshotMover, entries_after
 from tauraft.server.state_machine import (

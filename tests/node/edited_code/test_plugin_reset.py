@@ -10,12 +10,12 @@ import tauraft
 from tauraft.cli.main import main
 from tauraft.commands import Add, Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, migrates
+from tauraft.node.edited_code import plugin_reset
 from tauraft.node.evidence_file import FILE as DIGESTS
-from tauraft.node.replay import plugin_reset
 from tauraft.server.replica import SnapshotMover
 from tauraft.server.replica.maintenance.migrator import Migrator
 from tests.fsm.plugins_of import NAME, message, record
-from tests.node.replay.authors import leave_last_state
+from tests.node.edited_code.authors import leave_last_state
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow

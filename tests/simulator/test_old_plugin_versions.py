@@ -13,7 +13,7 @@ from tauraft.protocol.system import Activate, Retire
 from tauraft.server.administration import report
 from tauraft.server.replica import Replica
 from tauraft.server.replica.maintenance.offers import DEAD_LEARNER_NS
-from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import Manifest, SnapshotStore

@@ -3,7 +3,7 @@
 import pytest
 
 from tauraft.node import evidence_file
-from tests.node.replay.authors import LOG, NEW_PRICE, NEW_QUERY, NEW_TABLE, REWORDED, Author
+from tests.node.edited_code.authors import LOG, NEW_PRICE, NEW_QUERY, NEW_TABLE, REWORDED, Author
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from tauraft.commands import Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, session_ended
 from tauraft.node.evidence_file import FILE as DIGESTS
 from tauraft.server.replica.maintenance.migrator import Migrator
-from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.server.replica.snapshots.compaction import Compaction
 from tests.fsm.plugins_of import NAME, message
 from tests.polling import wait_until

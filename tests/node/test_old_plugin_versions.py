@@ -9,7 +9,7 @@ import pytest
 
 import tauraft
 from tauraft.node.new_cluster import load_backup, read_archive
-from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.server.replica.snapshots.compaction import Compaction
 from tauraft.server.state_machine import Machine, load_plugins
 from tauraft.storage.backup_file import BackupFile

@@ -8,8 +8,8 @@ import trio
 
 import tauraft
 from tauraft.engine.engine import SystemClock
+from tauraft.node.edited_code.plugin_reset import LAST_STATE
 from tauraft.node.evidence_file import FILE
-from tauraft.node.replay.plugin_reset import LAST_STATE
 from tauraft.server.replica import SnapshotMover, run_at_once
 from tauraft.storage.snapshot_store import SnapshotStore
 

@@ -15,8 +15,8 @@ import trio
 
 from tauraft.core import Membership
 from tauraft.errors import PluginMissing
+from tauraft.node.edited_code.stopped_log import StoppedLog
 from tauraft.node.evidence_file import SavedEvidence, whole_digest
-from tauraft.node.replay.stopped_log import StoppedLog
 from tauraft.server.replica import SnapshotMover
 from tauraft.server.state_machine import Machine, Registry
 from tauraft.storage.log_store import LogStore

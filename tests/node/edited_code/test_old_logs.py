@@ -9,11 +9,11 @@ from click.testing import CliRunner
 from tauraft.cli.main import root
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
 from tauraft.node import evidence_file
-from tauraft.node.replay.replay_check import ReplayCheck
-from tauraft.server.replica.maintenance.old_versions import OldVersions
+from tauraft.node.edited_code.replay_check import ReplayCheck
+from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.server.state_machine import levels
 from tauraft.storage.file_system import RealFileSystem, read_checked, with_checksum
-from tests.node.replay.authors import (
+from tests.node.edited_code.authors import (
     NEW_PRICE,
     NEW_QUERY,
     ONE_MORE_REVISION,
