@@ -112,6 +112,5 @@ class Yielding:
 
 def _has_run(replica: Replica) -> bool:
     """Return whether a member that has just been opened has run on this disk before."""
-    row = replica.machine.system.replicas.get(replica.peer_id)
-    has_announced = row is not None and row.incarnation == replica.me.incarnation
+    has_announced = replica.machine.system.announcement_of(replica.peer_id, replica.me.incarnation) is not None
     return has_announced or replica.raft.last_index > replica.applied_index

@@ -341,12 +341,7 @@ def held_back(replica: Replica) -> str:
     newest = machine.registry.newest_level
     if newest <= machine.level:
         return ""
-    rows = machine.system.replicas
-    behind = [
-        name_of(replica, member)
-        for member in sorted(replica.raft.membership.all_members())
-        if (row := rows.get(member.peer_id)) is None or levels.newest_of(row.supported) < newest
-    ]
+    behind = [name_of(replica, member) for member in replica.upgrades.offers.members_below(newest)]
     if not behind:
         return ""
     return (
@@ -358,8 +353,8 @@ def held_back(replica: Replica) -> str:
 
 def _lacks(replica: Replica, member: Member) -> list[str]:
     """Warn about each active plugin version that ``member`` lacks, which keeps it from applying entries."""
-    row = replica.machine.system.replicas.get(member.peer_id)
-    if row is None or row.incarnation != member.incarnation:
+    row = replica.machine.system.announcement_of(member.peer_id, member.incarnation)
+    if row is None:
         return []
     has = {(name, version) for name, version, _ in row.supported} | {(SYSTEM, levels.OLDEST)}
     votes = "" if member in replica.raft.membership.learners else "votes, "

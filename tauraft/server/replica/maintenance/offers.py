@@ -57,9 +57,8 @@ class Offers:
         return tuple(one for one in self._registry.supported() if one[1] <= limits.get(one[0], one[1]))
 
     def row_of(self, member: Member) -> ReplicaRow | None:
-        """Return what ``member`` has announced. The row of an earlier incarnation may describe other software."""
-        row = self._system.replicas.get(member.peer_id)
-        return row if row is not None and row.incarnation == member.incarnation else None
+        """Return what ``member`` has announced, or None if it has not announced itself."""
+        return self._system.announcement_of(member.peer_id, member.incarnation)
 
     def absent(self) -> frozenset[Member]:
         """Return the members that may have stopped counting. Unlike the announcements, they change without a log entry."""
@@ -94,6 +93,18 @@ class Offers:
             members -= {learner for learner in members - self.voters if self.row_of(learner) is None}
         rows = self._announcements(members, may_skip_silent=has_waited and self._machine.level < LOWEST_LEVEL)
         return min((levels.newest_of(row.supported) for row in rows), default=levels.OLDEST)
+
+    def members_below(self, level: int) -> list[Member]:
+        """Return the members that have never announced themselves, or whose last announcement is below ``level``.
+
+        This list is for messages to operators. Unlike ``agreed_level``, it includes the silent learners of a new cluster,
+        and accepts the announcement of an earlier incarnation.
+        """
+        return [
+            member
+            for member in sorted(self._raft.membership.all_members())
+            if (row := self._system.replicas.get(member.peer_id)) is None or levels.newest_of(row.supported) < level
+        ]
 
     def agreed(self, has_waited: bool) -> dict[str, list[tuple[int, bytes]]]:
         """Return the candidates of each plugin that all members which count have announced."""

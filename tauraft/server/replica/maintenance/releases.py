@@ -36,8 +36,8 @@ class Releases:
         )
 
     def announced_by(self, member: Member) -> tuple[tuple[str, int, bytes], ...]:
-        row = self._machine.system.replicas.get(member.peer_id)
-        return () if row is None or row.incarnation != member.incarnation else row.releases
+        row = self._machine.system.announcement_of(member.peer_id, member.incarnation)
+        return () if row is None else row.releases
 
     def ranks_of(self, member: Member) -> tuple[int, ...]:
         """Return a number for each third-party plugin, which is greater if ``member`` has a newer release of it."""
