@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from tauraft.console import View
 from tauraft.errors import Refused
 from tauraft.fsm import Query
-from tauraft_plugins.cron.places import NO_PROCESS, Row, place_of, served
+from tauraft_plugins.cron.places import NO_PROCESS, Row, is_served, served
 from tauraft_plugins.cron.trouble import TABLES, trouble_in_rows
 from tauraft_primitives.cron.messages import FindJobs, FindTrouble, Trouble
 
@@ -68,7 +68,7 @@ class Reader:
         if (found := await self._ask(FindJobs(name, limit=1))) is not None:
             return next((one.job.problem for one in found if one.job.name == name), None)
         function = (job.get("plan") or {}).get("function") or name
-        if (function, place_of(job["policy"]["run_on"])) not in await self._served():
+        if not is_served(await self._served(), function, job["policy"]["run_on"]):
             return NO_PROCESS
         return health.get("problem")
 

@@ -36,7 +36,17 @@ def served(crews_of: Iterable[Row], members: Iterable[Row]) -> set[tuple[str, st
     return {(row["key_0"], place) for row in crews_of for place in places.get(row["key_1"], ())}
 
 
+def is_served(available: set[tuple[str, str]], function: str, run_on: str) -> bool:
+    """Return whether a process can run ``function`` with this ``run_on``. ``available`` is the result of ``served``."""
+    return (function, place_of(run_on)) in available
+
+
+def describe_declarer(who: Owner) -> str:
+    """Describe the process that declared a job, or return "" if it is unknown."""
+    return str(who) if who.host else ""
+
+
 def declarer_of(job: Row) -> str:
     """Describe the process that declared the job's current version, or return "" if it is unknown."""
     who = job.get("who")
-    return str(Owner(**who)) if who and who["host"] else ""
+    return describe_declarer(Owner(**who)) if who else ""

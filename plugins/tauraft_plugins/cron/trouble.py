@@ -2,7 +2,7 @@
 
 The state machine decides which jobs have a process, and passes its findings to ``summarise``. It cannot be asked about a
 moment in the past, and an authorization hook may forbid the query. For these two cases only, ``trouble_in_rows``
-derives the answer from the first rows of cron's tables.
+derives the answer from the first rows of cron's tables. Both select the jobs with ``is_troubled``.
 """
 
 from __future__ import annotations
@@ -10,11 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from tauraft_plugins.cron.places import Row, declarer_of, place_of
+from tauraft_plugins.cron.places import Row, declarer_of, is_served
 from tauraft_primitives.cron.messages import SomeJobs, Trouble, TroubledJob
 
 TABLES: Final = ("jobs", "schedules", "functions", "health", "failing", "stuck", "backlog")
 UNREAD_PROBLEM: Final = "a run did not succeed"  # stands in for a row of ``health`` that was not read
+
+
+def is_troubled(problem: str, *, has_process: bool) -> bool:
+    """Return whether a job needs attention. ``problem`` is the one in its row of the table ``health``."""
+    return bool(problem) or not has_process
 
 
 def summarise(
@@ -56,10 +61,10 @@ def trouble_in_rows(
     health |= {row["key"]: row for row in tables["health"]}
     jobs = []
     for name, (function, run_on) in needs.items():
-        has_process, known = (function or name, place_of(run_on)) in available, health.get(name, {})
-        if known.get("problem") or not has_process:
+        has_process, known = is_served(available, function or name, run_on), health.get(name, {})
+        if is_troubled(known.get("problem", ""), has_process=has_process):
             outcomes = known.get("problem", ""), known.get("failures", 0), known.get("succeeded")
             jobs.append(TroubledJob(name, function, run_on, has_process, *outcomes, declarer_of(rows.get(name, {}))))
-    idle = {row["key"]: row["schedules"] for row in tables["functions"] if (row["key"], "") not in available}
+    idle = {row["key"]: row["schedules"] for row in tables["functions"] if not is_served(available, row["key"], "any")}
     is_complete = all(len(tables[table]) < examined for table in ("jobs", "functions", "failing", "backlog"))
     return summarise(jobs, idle, 0, limit, is_complete=is_complete)

@@ -18,8 +18,8 @@ from tauraft_plugins.cron.machine.assignment import Assignment
 from tauraft_plugins.cron.machine.due import next_undecided
 from tauraft_plugins.cron.machine.outcomes import OVERLAPS
 from tauraft_plugins.cron.machine.tables import END, FunctionRow, Health, JobRow, Stand, function_of, has_rows
-from tauraft_plugins.cron.places import NO_PROCESS
-from tauraft_plugins.cron.trouble import summarise
+from tauraft_plugins.cron.places import NO_PROCESS, describe_declarer
+from tauraft_plugins.cron.trouble import is_troubled, summarise
 from tauraft_primitives.cron.messages import (
     FIRST_MOMENT,
     LAST_MOMENT,
@@ -118,10 +118,9 @@ class Reports(Assignment):
             if (row := self._row(job)) is not None:
                 health, function, run_on = self._health_of(job, row), row.plan.function, row.policy.run_on
                 is_served = has_process(function or job, run_on, bool(function))
-                if health.problem or not is_served:
+                if is_troubled(health.problem, has_process=is_served):
                     outcomes = self._why_deferred(job, row) or health.problem, health.failures, health.succeeded
-                    declarer = str(row.who) if row.who.host else ""
-                    found.append(TroubledJob(job, function, run_on, is_served, *outcomes, declarer))
+                    found.append(TroubledJob(job, function, run_on, is_served, *outcomes, describe_declarer(row.who)))
         sizes = (
             len(self.jobs),
             len(self.functions),
