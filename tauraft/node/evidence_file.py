@@ -40,8 +40,8 @@ class SavedDigests(NamedTuple):
         sums = machine.row_digests().items()
         digests = [[name, total.to_bytes(DIGEST_BYTES)] for name, total in sums if name != SYSTEM]
         # The digests leave out the rows that a migration has staged (SAFETY 94).
-        whole = whole_digest(machine) if machine.receipts.third_party and not machine.paused else b""
-        return cls(machine.applied_index, digests, machine.revision, whole=whole)
+        whole = whole_digest(machine) if machine.receipts.third_party and not machine.state.paused else b""
+        return cls(machine.applied_index, digests, machine.state.revision, whole=whole)
 
     @classmethod
     def of_third_party(cls, machine: Machine) -> SavedDigests:
@@ -51,7 +51,7 @@ class SavedDigests(NamedTuple):
             for fsm in machine.receipts.third_party
         ]
         timers = [[fsm.fsm_name, *machine.plugin_timers.digest(fsm.fsm_name)] for fsm in machine.receipts.third_party]
-        return cls(machine.applied_index, digests, machine.revision, timers)
+        return cls(machine.applied_index, digests, machine.state.revision, timers)
 
     def differing(self, now: SavedDigests) -> list[str]:
         """Return the plugins that have other rows or timers in ``now``."""
@@ -115,8 +115,14 @@ class EvidenceFile:
 
 def whole_digest(machine: Machine) -> bytes:
     """Return one digest of all rows, timers, counters, sessions and stored answers."""
-    counters = machine.revision, machine.now_ns, machine.wall_ns, machine.timers.order, machine.user_commands
-    parts = sum(machine.row_digests().values()), machine.sessions.digest(), machine.requests.digest, *counters
+    counters = (
+        machine.state.revision,
+        machine.state.now_ns,
+        machine.state.wall_ns,
+        machine.state.timers.order,
+        machine.state.user_commands,
+    )
+    parts = sum(machine.row_digests().values()), machine.sessions.digest(), machine.state.requests.digest, *counters
     return blake2b(b" ".join(b"%d" % part for part in parts), digest_size=16).digest()
 
 

@@ -103,7 +103,7 @@ class CrashMarker:
 
     def watch(self, machine: Machine) -> None:
         """Record which handler of ``machine`` is running, until ``finish`` or ``close`` is called."""
-        self._machine, machine.monitor.observer = machine, self
+        self._machine, machine.runner.monitor.observer = machine, self
 
     def entering(self, handler: Handler) -> None:
         machine = self._machine
@@ -136,7 +136,7 @@ class CrashMarker:
     def close(self) -> None:
         """Stop recording, and leave the file as it is."""
         if self._machine is not None:
-            self._machine.monitor.observer = None
+            self._machine.runner.monitor.observer = None
             self._machine = None
         if self._descriptor is not None:
             os.close(self._descriptor)
@@ -208,7 +208,7 @@ class OfflineReplay:
         If a handler runs out of memory, raise a ``Shutdown`` that names the handler.
         """
         self._marker.watch(self._machine)
-        self._machine.monitor.observer = self
+        self._machine.runner.monitor.observer = self
         try:
             with naming_out_of_memory(self._machine, *self._where):
                 yield

@@ -175,7 +175,7 @@ class Replica:
         self._has_read_past = False
         try:
             query: Any = self.machine.registry.decode(payload)
-            value = self.machine.answer(query)
+            value = self.machine.runner.answer(query)
             result = Result(encode_direct_answer(query, value), encode_answer(query, value))
         except Exception as error:
             result = Result(error, type(error).__name__)
@@ -209,7 +209,7 @@ class Replica:
     @property
     def state(self) -> tuple[int, int, int]:
         machine = self.machine
-        return machine.applied_index, machine.revision, machine.tables.digest()
+        return machine.applied_index, machine.state.revision, machine.tables.digest()
 
 
 class ObservedRegistry(Registry):
@@ -251,9 +251,9 @@ class Player:
         self._unanswered: dict[tuple[int, int], Command[Any]] = {}  # by session id and sequence
         self._effects = Effects()
         self.errors: list[BaseException] = []  # the exceptions of plugins in the current log entry
-        self.replica.machine.on_changes.append(self._note_rows)
-        self.replica.machine.on_plugin_error = self.errors.append
-        runner = self.replica.machine._runner
+        self.replica.machine.listeners.on_changes.append(self._note_rows)
+        self.replica.machine.diagnostics.on_plugin_error = self.errors.append
+        runner = self.replica.machine.runner
         self._why_inactive, vars(runner)["why_inactive"] = runner.why_inactive, self._note_wanted
         self._propose(Activate(SYSTEM, levels.NEWEST, levels.DIGEST, "tauraft"))
         for name, version, digest in registry.supported():
@@ -262,12 +262,12 @@ class Player:
 
     @property
     def is_migrating(self) -> bool:
-        return bool(self.replica.machine.paused)
+        return bool(self.replica.machine.state.paused)
 
     def until_next_timer_ns(self) -> int | None:
         """Return the time until the next timer is due, or None if none is due within a few years."""
         machine = self.replica.machine
-        cluster_ns, wall_ns = machine.next_deadline_ns(), machine.next_wall_deadline_ns()
+        cluster_ns, wall_ns = machine.state.timers.next_deadline_ns(), machine.state.timers.next_wall_deadline_ns()
         deadlines = [one for one in (cluster_ns, wall_ns and wall_ns - WALL_START_NS) if one is not None]
         if not deadlines or min(deadlines) > 20 * YEAR_NS:
             return None
@@ -357,7 +357,7 @@ class Player:
 
     def _migrate(self) -> None:
         """Take the next step of the migration: convert rows, switch or give up, and then run the postponed work."""
-        name, conversion = self.replica.machine.paused, self.replica.machine.conversion
+        name, conversion = self.replica.machine.state.paused, self.replica.machine.conversion
         if (row := conversion.row) is not None:
             if conversion.objection:
                 self._propose(AbandonUpgrade(name, row.trial, row.version, row.digest, conversion.objection))

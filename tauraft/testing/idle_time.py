@@ -63,8 +63,8 @@ class IdleTime:
             return 0.0
         replica, service, now_ns = host.replica, host.service, self._clock.monotonic_ns()
         period_ns = service._keepalives._shortest_ttl_ns // 3
-        if replica.machine.revision != self._revision:
-            self._revision, self._not_before_ns = replica.machine.revision, now_ns + period_ns
+        if replica.machine.state.revision != self._revision:
+            self._revision, self._not_before_ns = replica.machine.state.revision, now_ns + period_ns
         if now_ns <= self._not_before_ns or not _is_idle(replica, session):
             return 0.0
         self._not_before_ns = now_ns + period_ns
@@ -88,7 +88,7 @@ class IdleTime:
             next(timers, math.inf) - now_ns,
             next(iter(machine.system.data_timers), (math.inf,))[0] - machine.system.stopped_ns - now_ns,
             0 if machine.system.passes else math.inf,
-            (machine.next_wall_deadline_ns() or math.inf) - wall_ns,
+            (machine.state.timers.next_wall_deadline_ns() or math.inf) - wall_ns,
         )
 
     def _jump(self, replica: Replica, service: CommandService, session: Session, by_ns: int) -> None:
@@ -123,7 +123,7 @@ def _is_idle(replica: Replica, session: Session) -> bool:
         and session.is_attached
         and not session._renewals.unanswered
         and stored is not None
-        and stored.is_usable(replica.machine.now_ns)
+        and stored.is_usable(replica.machine.state.now_ns)
         and replica.is_leader
         and not replica._has_work()
         and not replica.machine.system.migrations.rows

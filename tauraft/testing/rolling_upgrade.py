@@ -98,7 +98,7 @@ async def _wait_for_version(world: World, name: str, version: int) -> None:
 
 
 def _runs(replica: Replica, name: str, version: int) -> bool:
-    return (active_version(replica, name) or 0) >= version and replica.machine.paused != name
+    return (active_version(replica, name) or 0) >= version and replica.machine.state.paused != name
 
 
 def _progress_of(replica: Replica, name: str) -> object:

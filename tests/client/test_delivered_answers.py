@@ -185,9 +185,9 @@ async def test_acknowledgements_take_a_log_entry_only_for_an_idle_grant_and_no_r
     assert shop.replica.acknowledgements == 0
     await shop.do(Book(1))
     machine = shop.replica.machine
-    before = machine.revision, machine.user_commands
+    before = machine.state.revision, machine.state.user_commands
     await trio.sleep(60)
-    assert (machine.revision, machine.user_commands) == before
+    assert (machine.state.revision, machine.state.user_commands) == before
     await shop.close()
     assert shop.replica.acknowledgements == 1
 

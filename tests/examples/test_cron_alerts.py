@@ -41,7 +41,7 @@ class Process:
 
     def step(self, step: int) -> None:
         while self.runner.has_one:
-            assigned = begin(self.runner)[0] if self.replica.machine.level >= 4 else self.runner.take()
+            assigned = begin(self.runner)[0] if self.replica.machine.state.level >= 4 else self.runner.take()
             steps, error = self.behave(self.count, assigned)
             self.count += 1
             self.running.append((step + steps, assigned, error))
@@ -90,7 +90,7 @@ def play(level: int) -> tuple[dict[tuple[str, str], list[str]], dict[str, set[st
     for step in range(STEPS):
         for process in processes:
             process.step(step)
-        for sample in replica.machine.measurements(replica.now_ns):
+        for sample in replica.machine.runner.measurements(replica.now_ns):
             if sample.name.startswith("tauraft_cron"):
                 value = sample.value - START.timestamp() * ("running_since" in sample.name)  # promtool starts at 0
                 series.setdefault((sample.name, sample.labels[0][1]), ["stale"] * STEPS)[step] = f"{value:.0f}"

@@ -13,4 +13,4 @@ def states(cluster: Any, job: str = "job") -> list[str]:
 
 def waiters(host: MachineHost) -> int:
     assert host.replica is not None
-    return len(host.replica.machine._fsms["tauraft.queues"].waiters)  # type: ignore[attr-defined]
+    return len(host.replica.machine.state.fsms["tauraft.queues"].waiters)  # type: ignore[attr-defined]

@@ -251,7 +251,7 @@ def test_a_cancelled_wait_breaks_the_barrier_for_the_others(host: MachineHost, l
 
     def is_ready() -> bool:
         assert host.replica is not None
-        rows = host.replica.machine._fsms["tauraft.cyclic_barriers"].barriers  # type: ignore[attr-defined]
+        rows = host.replica.machine.state.fsms["tauraft.cyclic_barriers"].barriers  # type: ignore[attr-defined]
         return "c" in rows and bool(rows["c"].arrived == 2)
 
     async def story() -> None:

@@ -102,7 +102,7 @@ class SteppedReplica(MachineReplica):
     def rows_with_tickets(self) -> list[str]:
         rows = [
             f"{name}: {row!r}"
-            for name, fsm in self.machine._fsms.items()
+            for name, fsm in self.machine.state.fsms.items()
             for table in fsm.tables()
             if table is not getattr(fsm, "listeners", None)  # a session that has held a lock keeps listening
             for row in table.items()

@@ -428,7 +428,7 @@ def test_closing_cancels_what_runs_and_nothing_runs_afterwards(
 
     run(story)
     assert host.replica is not None
-    fsm = host.replica.machine._fsms["tauraft.cron"]
+    fsm = host.replica.machine.state.fsms["tauraft.cron"]
     assert not (fsm.runners or fsm.runs or fsm.waiting)  # type: ignore[attr-defined]
 
 

@@ -19,7 +19,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.fsm.codecs.codec import names_of
 from tauraft.holds.blocking import acquire_hold, next_attempt
 from tauraft.protocol.system import Close
-from tauraft.server.state_machine import apply
+from tauraft.server.state_machine.sessions import session_commands
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.locks.messages import Acquire, Break, GiveBack, QueuePosition
@@ -110,7 +110,7 @@ def test_a_release_or_ack_refused_as_overloaded_is_retried_in_the_background(
         if bound == "of the session's own":
             crowded.setattr(cluster._caller.session, "_max_unanswered", 0)
         else:
-            crowded.setattr(apply, "MAX_SESSION_BYTES", 0)
+            crowded.setattr(session_commands, "MAX_SESSION_BYTES", 0)
         with pytest.raises(errors.Overloaded):
             give_back()
     wait_until(lambda: not (other.lock("x").locked() or other.queue("q").len()), "it is given back", timeout_s=5)

@@ -282,7 +282,7 @@ async def test_a_cancelled_lease_request_leaves_no_lease(host: MachineHost) -> N
                 await task.result().revoke()
         assert host.replica is not None
         give_up = time.monotonic() + 5
-        while host.replica.machine._fsms["tauraft.kv"].leases:  # type: ignore[attr-defined]
+        while host.replica.machine.state.fsms["tauraft.kv"].leases:  # type: ignore[attr-defined]
             assert time.monotonic() < give_up, "still waiting until every grant is withdrawn"
             await asyncio.sleep(0.005)
 

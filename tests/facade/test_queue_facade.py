@@ -49,7 +49,7 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 
 def claims(host: MachineHost) -> int:
     assert host.replica is not None
-    return len(host.replica.machine._fsms["tauraft.queues"].claims)  # type: ignore[attr-defined]
+    return len(host.replica.machine.state.fsms["tauraft.queues"].claims)  # type: ignore[attr-defined]
 
 
 def counts(cluster: Primitives, queue: str = "q") -> tuple[int, int, int, int]:

@@ -38,7 +38,7 @@ def expire(hold):
 
 
 def is_awaited(host):
-    return len(host.replica.machine._fsms[LOCKS].watchers) > 0
+    return len(host.replica.machine.state.fsms[LOCKS].watchers) > 0
 
 
 @contextmanager

@@ -156,7 +156,7 @@ def test_the_edited_function_of_a_stored_index_is_named(replica):
     table = replica.fsm(Jobs).jobs
     table.rows[1] = Job("edited")  # as if the function had given another value for the stored row
     seen = []
-    replica.machine.on_plugin_error = seen.append
+    replica.machine.diagnostics.on_plugin_error = seen.append
     with pytest.raises(CommandFailed):
         act(replica, lambda fsm: fsm.jobs.pop(1))
     assert "the function of the index by_owner gives another value" in str(seen[0])
@@ -188,7 +188,7 @@ def test_none_is_in_no_index_from_level_5_and_fails_the_command_before(action):
     replica.system(Activate(SYSTEM, 5, levels.DIGEST))
     act(replica, action)
     replica.restore()
-    assert not replica.machine.warnings
+    assert not replica.machine.diagnostics.warnings
 
 
 @pytest.mark.parametrize("level", [levels.PREVIOUS, levels.NEWEST])

@@ -108,7 +108,7 @@ def test_a_query_reads_the_recent_past_but_not_inside_a_transaction(replica: Har
         None, "one", "two", "two", None,
     ]  # fmt: skip
     with pytest.raises(errors.InvalidCommand, match="not reached"):
-        replica.query(Read("a", replica.machine.revision + 1))
+        replica.query(Read("a", replica.machine.state.revision + 1))
     with pytest.raises(errors.InvalidCommand, match="earlier revision"):
         alice.run(run_all(Read("a", first))).value  # noqa: B018
 
@@ -118,6 +118,6 @@ def test_a_read_at_a_revision_inside_a_transaction_sees_the_whole_transaction(
 ) -> None:
     before = alice.run(Pin("a", "before")).value
     alice.run(run_all(Pin("a", "x"), Pin("b", "y")))
-    last = replica.machine.revision
+    last = replica.machine.state.revision
     assert [replica.query(Read(name, last - 1)) for name in "ab"] == ["x", "y"]
     assert [replica.query(Read(name, before)) for name in "ab"] == ["before", None]

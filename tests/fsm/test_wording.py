@@ -152,7 +152,7 @@ def test_below_level_3_a_command_of_an_ended_session_gets_the_error_of_release_0
 
 
 def test_below_level_3_a_session_with_too_many_commands_gets_the_error_of_release_0_3_0(monkeypatch):
-    monkeypatch.setattr("tauraft.server.state_machine.apply.MAX_OUTSTANDING", 1)
+    monkeypatch.setattr("tauraft.server.state_machine.sessions.session_commands.MAX_OUTSTANDING", 1)
     session = Harness(Old, level=2).open()
     session.run(Wait())
     assert text_of(session.run(Wait())) == (

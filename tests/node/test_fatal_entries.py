@@ -121,7 +121,7 @@ def test_skipping_leaves_the_other_commands_of_the_entry_alone(tmp_path: Path) -
         alice.run(Build("later"))
     assert replay.skipped == [(index, NAME, "Build")]
     assert replica.query(Get("k")) is not None and replica.query(Built()) == ("later",)
-    assert CommandFailed.code.encode() in replica.machine.stored(alice.id, 100).data  # type: ignore[union-attr]
+    assert CommandFailed.code.encode() in replica.machine.answers.stored(alice.id, 100).data  # type: ignore[union-attr]
 
 
 def test_recovery_reports_the_handler_of_the_last_crash_once(tmp_path: Path) -> None:

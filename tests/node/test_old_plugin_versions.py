@@ -86,4 +86,4 @@ def test_the_keys_of_an_archive_are_read_without_any_class_of_its_plugin(start, 
     with start(TallyV1) as cluster:
         cluster.kv.put("key", b"")
         (tmp_path / "archive.tar").write_bytes(b"".join(cluster.backup()))
-    assert [entry.key for entry in read_archive(str(tmp_path / "archive.tar")).answer(Items())] == ["key"]
+    assert [entry.key for entry in read_archive(str(tmp_path / "archive.tar")).runner.answer(Items())] == ["key"]

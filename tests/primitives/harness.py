@@ -125,16 +125,16 @@ class Harness:
         self.system(KeepAlive(tuple((session.id, 1) for session in sessions)))
 
     def query(self, query: Query[R]) -> R:
-        found: R = self.machine.answer(query)
+        found: R = self.machine.runner.answer(query)
         return found
 
     def measured(self, name: str) -> dict[tuple[tuple[str, str], ...], float]:
         """Return the current values of the metric ``name``, keyed by their labels."""
-        return {one.labels: one.value for one in self.machine.measurements(self.now_ns) if one.name == name}
+        return {one.labels: one.value for one in self.machine.runner.measurements(self.now_ns) if one.name == name}
 
     def fsm(self, kind: type[FSM]) -> Any:
         """Return the live state machine, so that a test can inspect its tables."""
-        return self.machine._fsms[kind.fsm_name]
+        return self.machine.state.fsms[kind.fsm_name]
 
     def restore(self) -> None:
         """Replace the machine with one that is restored from a snapshot of it."""
@@ -150,7 +150,10 @@ class Harness:
         target = self.now_ns + int(seconds * SECOND_NS)
         wall_target = self.wall_ns + int((seconds if wall_seconds is None else wall_seconds) * SECOND_NS)
         while True:
-            due, due_wall = self.machine.next_deadline_ns(), self.machine.next_wall_deadline_ns()
+            due, due_wall = (
+                self.machine.state.timers.next_deadline_ns(),
+                self.machine.state.timers.next_wall_deadline_ns(),
+            )
             to_go = min(
                 target - self.now_ns if due is None else due - self.now_ns,
                 target - self.now_ns if due_wall is None else due_wall - self.wall_ns,

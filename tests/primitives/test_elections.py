@@ -162,14 +162,14 @@ def test_the_rest_of_a_minimum_tenure_is_shown_only_to_a_client_that_asks_for_it
 
 def test_end_delay_elects_the_next_candidate_only_if_there_is_no_leader(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
-    session_deadline_ns = replica.machine.next_deadline_ns()
+    session_deadline_ns = replica.machine.state.timers.next_deadline_ns()
     first, second = stand(alice, min_tenure=10.0), stand(bob)
     assert bob.run(EndDelay("x")).value is False
     assert not second.is_done
     alice.run(Resign("x", first.value.token))
     assert bob.run(EndDelay("x")).value is True
     assert second.value.token > first.value.token
-    assert replica.machine.next_deadline_ns() == session_deadline_ns, "the delay must leave no timer"
+    assert replica.machine.state.timers.next_deadline_ns() == session_deadline_ns, "the delay must leave no timer"
 
 
 def test_a_failed_non_blocking_campaign_leaves_no_candidate(replica: Harness) -> None:
@@ -230,7 +230,7 @@ def test_withdrawing_an_ended_term_does_not_end_the_next(replica: Harness, is_sa
 
 def test_giving_up_a_term_that_has_ended_is_no_error(replica: Harness) -> None:
     failures: list[BaseException] = []
-    replica.machine.on_plugin_error = failures.append
+    replica.machine.diagnostics.on_plugin_error = failures.append
     alice = replica.open()
     ended = stand(alice)
     alice.run(Resign("x", ended.value.token))

@@ -167,7 +167,7 @@ def test_a_broken_is_held_is_reported_and_does_not_affect_other_plugins(mistake:
     token = replica.open().run(Acquire("x")).value.token
     assert is_accepted(replica, token)
     reported: list[object] = []
-    replica.machine.on_plugin_error = lambda error, *about: reported.append(error)
+    replica.machine.diagnostics.on_plugin_error = lambda error, *about: reported.append(error)
     assert not is_accepted(replica, token + 1_000)
     assert len(reported) == 1
     assert not replica.fsm(Broken).asked

@@ -93,9 +93,9 @@ def test_session_end_removes_its_memberships_in_one_revision(replica: Harness) -
     for group in ("g", "h"):
         alice.run(Join(group, "a"))
     bob.run(Join("g", "b"))
-    before = replica.machine.revision
+    before = replica.machine.state.revision
     alice.end()
-    assert replica.machine.revision == before + 1
+    assert replica.machine.state.revision == before + 1
     assert (ids(replica), ids(replica, "h")) == (["b"], [])
 
 

@@ -134,7 +134,7 @@ def test_a_ttl_that_no_longer_applies_leaves_no_timer(replica: Harness, alice: S
     for command in (Put("a", b"", 5), Put("a", b""), Put("b", b"", 5), Delete("b"), GrantLease(5)):
         assert alice.run(command).value
     alice.end()
-    assert replica.machine.next_deadline_ns() is None
+    assert replica.machine.state.timers.next_deadline_ns() is None
 
 
 def test_sessions_cannot_send_key_or_lease_expiry_commands(replica: Harness, alice: SessionOf) -> None:
@@ -374,9 +374,9 @@ def test_a_lease_renewal_stops_rewriting_the_rows_of_the_lease_at_level_5() -> N
     grant = alice.run(GrantLease(5)).value
     for level in (4, 5):
         replica.raise_level(level)
-        before = replica.machine.changed_rows
+        before = replica.machine.counts.changed_rows
         alice.run(RenewLease(grant.id, grant.token))
-        written.append(replica.machine.changed_rows - before)
+        written.append(replica.machine.counts.changed_rows - before)
     assert written[1] < written[0]
 
 
@@ -448,7 +448,7 @@ def test_withdrawing_a_lease_grant_ends_the_lease(replica: Harness, alice: Sessi
 
 def test_an_expired_lease_cannot_be_adopted_and_its_withdrawal_is_no_error(replica: Harness, alice: SessionOf) -> None:
     failures: list[BaseException] = []
-    replica.machine.on_plugin_error = failures.append
+    replica.machine.diagnostics.on_plugin_error = failures.append
     reply = alice.run(GrantLease(5))
     replica.advance(5)
     with pytest.raises(errors.NotHolder):

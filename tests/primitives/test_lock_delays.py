@@ -37,7 +37,7 @@ def test_a_delay_is_shown_only_to_a_client_that_asks_for_it() -> None:
     replica = Harness(Locks)
     session, _ = lose(replica)
     info = replica.query(Info("b", with_delays=True))
-    assert info.delayed_until == instant(replica.machine.wall_ns) + timedelta(seconds=100)
+    assert info.delayed_until == instant(replica.machine.state.wall_ns) + timedelta(seconds=100)
     assert info.lost_by is not None
     assert info.lost_by.session == session
     assert replica.query(Info("b")).delayed_until is None
@@ -96,7 +96,7 @@ def test_a_delay_that_was_broken_leaves_no_timer() -> None:
     operator = replica.open()
     operator.run(Break("b", "it is gone"))
     operator.end()
-    assert replica.machine.next_deadline_ns() is None
+    assert replica.machine.state.timers.next_deadline_ns() is None
 
 
 def test_the_delay_follows_an_acknowledged_grant_whose_session_ends() -> None:

@@ -89,7 +89,7 @@ def test_an_item_that_kills_its_workers_is_begun_exactly_max_attempts_times(max_
     workers = {worker.id: worker for worker in begun(replica, 20, max_attempts)}
     while state_of(replica, "x") == "claimed":
         workers.pop(replica.fsm(Queues).items["q", "x"].session).end()
-        lines = [message for _, _, message in replica.machine.log_lines]
+        lines = [message for _, _, message in replica.machine.runner.log_lines]
         replica.renew(*workers.values())
     assert (state_of(replica, "x"), 21 - len(workers)) == ("dead", max_attempts)
     assert "queue 'q' was dead-lettered, because its worker's session ended" in lines[0]

@@ -117,9 +117,9 @@ def test_deleting_a_range_waits_behind_many_overdue_keys(monkeypatch: pytest.Mon
 def test_a_past_revision_shows_a_key_only_before_its_deadline() -> None:
     replica = Harness(KeyValue)
     put_keys(replica.open(), 200)
-    before = replica.machine.revision
+    before = replica.machine.state.revision
     replica.stop(HOUR_S)
-    after = replica.machine.revision
+    after = replica.machine.state.revision
     replica.advance(1)
     assert replica.query(Get("last", before)) is not None
     assert replica.query(Get("last", after)) is None
@@ -162,7 +162,7 @@ def test_a_key_that_is_put_during_the_backlog_gets_its_whole_ttl() -> None:
 
 
 def stop_at_level_8(replica: Harness, seconds: float = HOUR_S) -> None:
-    if replica.machine.level < 8:
+    if replica.machine.state.level < 8:
         replica.raise_level(8)
     replica.stop(seconds)
 

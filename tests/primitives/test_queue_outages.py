@@ -110,7 +110,7 @@ def test_counts_wait_for_overdue_timers(replica: Harness, alice: SessionOf) -> N
     put_expiring(alice, 300, "q")
     replica.stop(HOUR_S)
     with pytest.raises(Behind):
-        replica.machine.answer(Length("q"), can_wait=True)
+        replica.machine.runner.answer(Length("q"), can_wait=True)
     reply = alice.run(Stats("q"))
     replica.advance(1)
     assert reply.value.ready == 0

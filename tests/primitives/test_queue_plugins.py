@@ -347,7 +347,7 @@ def test_a_death_during_a_migration_is_reported_to_the_new_version() -> None:
     replica.machine.activation.min_portions = 4
     activate(replica, Relabelled)
     bury(me, "meanwhile")
-    assert (replica.machine.paused, state_of(replica, "last")) == (NAME, "dead")
+    assert (replica.machine.state.paused, state_of(replica, "last")) == (NAME, "dead")
     replica.advance(1)
     assert [letter.reason for letter in letters(replica)] == ["migrated"] * 4 + ["meanwhile"]
 

@@ -402,7 +402,7 @@ def test_an_unclaimed_item_expires_after_its_ttl(replica: Harness) -> None:
     replica.advance(10)
     assert (state_of(replica, "waits"), state_of(replica, "later")) == ("expired", "expired")
     assert stats(alice) == QueueStats(0, 0, 0, 0, None)
-    assert replica.machine.next_deadline_ns() is not None  # the session's timer
+    assert replica.machine.state.timers.next_deadline_ns() is not None  # the session's timer
     assert len(replica.machine.system.timers) == 1
 
 
@@ -731,7 +731,7 @@ def test_an_id_is_remembered_for_dedupe_for_after_its_ack(replica: Harness) -> N
 
 def test_a_generated_item_id_does_not_collide_with_an_existing_one(replica: Harness) -> None:
     alice = replica.open()
-    guessed = f"{replica.wall_ns // 1_000:x}-{replica.machine.revision + 2}"
+    guessed = f"{replica.wall_ns // 1_000:x}-{replica.machine.state.revision + 2}"
     put(alice, "a", id=guessed)
     made_up = put(alice, "b").id
     assert made_up == guessed + "'"
@@ -767,7 +767,7 @@ def test_deleting_a_queue_forgets_only_the_ids_that_were_put_before_it_began(rep
     alice.end()
     assert replica.query(Peek("q", "old")) is None
     assert replica.query(Peek("q", "new")) is not None
-    assert replica.machine.next_deadline_ns() is None, "dedupe_for must leave no timer"
+    assert replica.machine.state.timers.next_deadline_ns() is None, "dedupe_for must leave no timer"
 
 
 def test_an_item_can_be_read_by_its_id_at_level_3() -> None:
@@ -928,7 +928,7 @@ def test_sessions_cannot_send_timer_commands(replica: Harness) -> None:
     alice = replica.open()
     put(alice, id="i", delay=5)
     with pytest.raises(errors.InvalidCommand):
-        _ = alice.run(Due("q", "i", replica.machine.revision)).value
+        _ = alice.run(Due("q", "i", replica.machine.state.revision)).value
     assert stats(alice).delayed == 1
 
 
@@ -963,7 +963,7 @@ def test_each_item_finishes_exactly_once_when_consumers_die_at_random(replica: H
                     if new.state in terminal and getattr(old, "state", None) not in terminal:
                         ended[key[1]] += 1
 
-    replica.machine.on_changes.append(note)
+    replica.machine.listeners.on_changes.append(note)
     producer = replica.open()
     consumers = [replica.open() for _ in range(16)]
     producer.run(Declare("q", 8))
@@ -1054,7 +1054,7 @@ def test_several_bodies_in_one_command_give_the_same_rows_as_a_transaction(optio
     parts = [other.registry.encode(Enqueue("q", body, **options)) for body in (b"a", b"b", b"c")]
     other.open().run(Transaction(tuple(parts)))
     assert one.machine.row_digests()[Queues.fsm_name] == other.machine.row_digests()[Queues.fsm_name]
-    assert first.revision + 2 == one.machine.revision == other.machine.revision
+    assert first.revision + 2 == one.machine.state.revision == other.machine.state.revision
 
 
 def test_several_bodies_in_one_command_go_to_the_waiting_workers_in_order(replica: Harness) -> None:
@@ -1081,7 +1081,7 @@ def test_headers_count_towards_the_size_of_claims_and_of_a_page_of_dead_items(re
     assert len(claimed) == 600
     for one in claimed:
         session.run(Bury(one.token, "bad"))
-    page = replica.machine.answer(Dead("q", 1_000))
+    page = replica.machine.runner.answer(Dead("q", 1_000))
     assert len(page.items) < 300 and page.after is not None
 
 

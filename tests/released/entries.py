@@ -83,7 +83,7 @@ def new_machine() -> Machine:
 def apply(machine: Machine, data: bytes) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
     proposer = decode_batch(data).proposer
     if proposer == RESTORER:
-        machine.hold_off(15 * SECOND_NS)
+        machine.hold_off.begin(15 * SECOND_NS)
     if proposer == AFTER_SNAPSHOT:
         view = machine.freeze()
         rows = [row for rows in view.slices(1_000) for row in rows]
@@ -106,7 +106,7 @@ class Digests(NamedTuple):
 
 def digests_of(machine: Machine, outcomes: Sequence[Outcome]) -> Digests:
     answers = [(outcome.session, outcome.sequence, outcome.kind.name, outcome.data) for outcome in outcomes]
-    results = msgpack.packb([answers, machine.checkpoints.get(machine.applied_index)])
+    results = msgpack.packb([answers, machine.answers.checkpoints.get(machine.applied_index)])
     return Digests(machine.fingerprint()[:DIGEST_BYTES], blake2b(results, digest_size=DIGEST_BYTES).digest())
 
 
@@ -203,7 +203,7 @@ class Story:
         self.propose(system.ForgetMember("peer-1"))
         self.propose(system.AdaptQuota(2**28))
         self.propose(system.UseToken("token", 2**31, "peer-1", 1, False))
-        self.propose(system.Keep(1, b"kept", self.machine.revision + 1_000, True))
+        self.propose(system.Keep(1, b"kept", self.machine.state.revision + 1_000, True))
         self.propose(system.Suspend(acme_orders.ORDERS, 1, "it diverged"))
         self.run_random(40)
         self.propose(system.Resume(acme_orders.ORDERS))
@@ -211,7 +211,7 @@ class Story:
     def rest_sessions(self) -> None:
         """Let sessions rest, end their rests in each possible way, and wait until all of them have expired."""
         silent, ended, ended_late, renewed, used, outdated = sessions = [self.open() for _ in range(6)]
-        revision = self.machine.revision
+        revision = self.machine.state.revision
         self.propose(system.Rest("peer-0", tuple((one, 7, revision - (one == outdated)) for one in sessions)))
         self.wait(50)
         self.propose(system.EndRest(((ended, 7, 20 * SECOND_NS), (ended_late, 6, 0))))
@@ -321,7 +321,7 @@ class Story:
             self.wall_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
             items = [self.item() for _ in range(self.random.choice((1, 1, 1, 4)))]
             self.commit(items)
-            if self.machine.level >= levels.DELEGATES and self.sequences and self.random.random() < 0.1:
+            if self.machine.state.level >= levels.DELEGATES and self.sequences and self.random.random() < 0.1:
                 gateway = max(self.sequences)
                 self.detached = [*self.detached[-3:], self.open_for(gateway, self.random.choice(RANKS))]
 
@@ -346,14 +346,14 @@ class Story:
         if draw < 0.3 and self.waiting:
             return self.system(Withdraw(*random.choice(self.waiting)))
         session = random.choice(sessions)
-        if draw < 0.34 and self.machine.level >= levels.RESTS_SESSIONS:
-            rest = system.Rest("peer-0", ((session, 1, self.machine.revision),))
+        if draw < 0.34 and self.machine.state.level >= levels.RESTS_SESSIONS:
+            rest = system.Rest("peer-0", ((session, 1, self.machine.state.revision),))
             return self.system(random.choice((rest, system.EndRest(((session, 1, 10 * SECOND_NS),)))))
         self.sequences[session] += 1
         command = self.command()
         if random.random() < 0.1:
             command = Transaction(tuple(self.registry.encode(self.command()) for _ in range(random.randrange(1, 4))))
-        if random.random() < 0.25 and self.machine.level >= levels.DELEGATES:
+        if random.random() < 0.25 and self.machine.state.level >= levels.DELEGATES:
             command = self.for_a_caller(command)
         self.sent[session, self.sequences[session]] = command
         self.waiting = [*self.waiting[-20:], (session, self.sequences[session])]
@@ -437,8 +437,8 @@ class Story:
     def commit(self, items: list[Item], proposer: str = "leader", *, skips_timers: bool = False) -> Sequence[Outcome]:
         """Apply an entry. Like a leader's, it carries the pending receipts, and says whether any timer is due."""
         machine = self.machine
-        skips_timers |= not machine.timers.is_any_due(
-            max(self.now_ns, machine.now_ns), max(self.wall_ns, machine.wall_ns)
+        skips_timers |= not machine.state.timers.is_any_due(
+            max(self.now_ns, machine.state.now_ns), max(self.wall_ns, machine.state.wall_ns)
         )
         packed, receipts = list(map(pack_item, items)), machine.receipts.to_log(0)
         data = Batch(self.now_ns, self.wall_ns, proposer, packed, receipts, skips_timers).encode()
@@ -477,7 +477,7 @@ def main(file: str) -> None:
         packed.write(msgpack.packb([story.entries, *map(b"".join, zip(*story.digests, strict=True))]))
     assert [digests for digests, _ in play(new_machine(), story.entries)] == story.digests
     answered = len({type(command).__name__ for command in story.sent.values()})
-    print(f"{len(story.entries)} entries, {story.machine.revision} revisions, {answered} kinds of commands")
+    print(f"{len(story.entries)} entries, {story.machine.state.revision} revisions, {answered} kinds of commands")
 
 
 if __name__ == "__main__":

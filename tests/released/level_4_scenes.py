@@ -37,7 +37,7 @@ def migrate(story: Story) -> None:
     assert story.send(session, acme_stock.Add(1)) is None
     story.send(leaving, acme_stock.Add(1))
     story.propose(system.Close(leaving))
-    while story.machine.paused:
+    while story.machine.state.paused:
         story.wait(1)
     assert story.send(session, acme_stock.Relabel(2, "#3"), acme_stock.Relabel(2, "new"), acme_stock.Add(1)) == 4
 

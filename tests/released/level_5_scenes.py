@@ -40,7 +40,7 @@ def index_none(story: Story) -> None:
     """Activate a plugin that a member holds at version 1, and store and look up index values that contain None."""
     offer = _offer(story, 1)
     story.propose(system.Announce("peer-0", 1, (), "host", "machine", "disk", (offer,), max_versions=((SEATS, 1),)))
-    story.propose(system.Activate(*offer), story.registry.addition_to(SEATS, 1, None, story.machine.level))
+    story.propose(system.Activate(*offer), story.registry.addition_to(SEATS, 1, None, story.machine.state.level))
     session = story.open()
     assert story.send(session, Seats1.build(900), Seats1.reserve(1, "Ada"), Seats1.count(0, "Ada")) == 1
     assert story.send(session, Seats1.count(0, None)) == 0
@@ -171,13 +171,13 @@ def accept_a_late_result(story: Story) -> None:
 
 def record_single_runs(story: Story) -> None:
     """Pause, delete and exclude one-off jobs, and move one into the past."""
-    session, now_us = story.open(), story.machine.wall_ns // 1_000
+    session, now_us = story.open(), story.machine.state.wall_ns // 1_000
     past, soon, late = (cron.Schedule("once", at_us=now_us + offset_s * cron.SECOND_US) for offset_s in (-5, 5, 9_000))
     story.send(session, cron.Put("once/paused", soon), cron.Pause("once/paused", True))
     story.send(session, cron.Put("once/deleted", soon), cron.Delete("once/deleted"))
     story.send(session, cron.Put("once/bounds", soon, plan=cron.Plan(end_us=now_us)))
     story.send(session, cron.Put("once/moved", late), cron.Put("once/moved", past))
-    story.wait(10 + (story.machine.wall_ns - story.wall_ns) // 10**9)
+    story.wait(10 + (story.machine.state.wall_ns - story.wall_ns) // 10**9)
     (ticks,) = (fsm.ticks for fsm in story.machine.active_fsms() if fsm.fsm_name == cron.CRON)
     for reason in ("paused", "deleted", "bounds"):
         assert [(tick.state, tick.reason) for _, tick in ticks.under(f"once/{reason}")] == [("SKIPPED", reason)]
@@ -193,12 +193,12 @@ def _begin_migration(story: Story, version: int) -> int:
     story.propose(system.TryVersion(*_offer(story, version)))
     trial = story.machine.system.trials[SEATS].number
     story.propose(system.BeginMigration(SEATS, trial, "acme", True))
-    assert story.machine.paused
+    assert story.machine.state.paused
     return trial
 
 
 def _catch_up(story: Story) -> None:
-    while story.machine.paused:
+    while story.machine.state.paused:
         story.wait(1)
 
 

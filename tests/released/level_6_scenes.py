@@ -74,7 +74,7 @@ def lower_the_attempts(story: Story) -> None:
 
 def prune_a_paused_job(story: Story) -> None:
     """Prune paused jobs and create them again. From level 6 on, only the one that was also deleted loses its pause."""
-    session, keeps_pauses = story.open(), story.machine.level >= 6
+    session, keeps_pauses = story.open(), story.machine.state.level >= 6
     for name, is_deleted in (("pruned", False), ("pruned and deleted", True)):
         put = cron.Put(name, DAILY, run_now=True)
         assert story.send(session, put, cron.Pause(name, True), cron.Delete(name, when_unused=True))
@@ -137,7 +137,7 @@ def refuse_a_suspended_plugin(story: Story) -> None:
     session = story.open()
     story.propose(system.Suspend(ORDERS, 1, "it diverged"))
     (refusal,) = story.commit([Item(session, 1, 0, 0, story.registry.encode(Place("refused")))])
-    assert ("resume-plugin" in str(errors.decode(refusal.data))) == (story.machine.level >= 6)
+    assert ("resume-plugin" in str(errors.decode(refusal.data))) == (story.machine.state.level >= 6)
     story.propose(system.Resume(ORDERS), system.Close(session))
 
 
@@ -172,7 +172,7 @@ def skip_a_due_timer(story: Story) -> None:
     story.send(session, Put("skipped", b"", ttl=1.0))
     story.now_ns += 2 * SECOND_NS
     story.commit([], skips_timers=True)
-    assert story.machine.timers.is_any_due(story.machine.now_ns, story.machine.wall_ns)
+    assert story.machine.state.timers.is_any_due(story.machine.state.now_ns, story.machine.state.wall_ns)
     assert not story.send(session, Delete("skipped"))
 
 

@@ -39,7 +39,7 @@ MAX_IDLE = 10_000  # The cluster remembers this many unused semaphores.
 
 def activate_the_alarms(story: Story) -> None:
     (offer,) = (one for one in story.registry.supported() if one[0] == ALARMS)
-    story.propose(system.Activate(*offer), story.registry.addition_to(ALARMS, 1, None, story.machine.level))
+    story.propose(system.Activate(*offer), story.registry.addition_to(ALARMS, 1, None, story.machine.state.level))
 
 
 def resume_timers(story: Story) -> None:
@@ -61,7 +61,7 @@ def cross_a_gap(story: Story) -> None:
 
     story.wall_ns += SECOND_NS
     story.propose(system.CatchUp(present_ns, BUNDLED))
-    assert story.machine.wall_ns == start_ns and not _pending(story, "gap")
+    assert story.machine.state.wall_ns == start_ns and not _pending(story, "gap")
     _set_clock(story, first_ns)
     assert _pending(story, "gap") == [present_ns] and _rung(story)[-1] == ("first", first_ns)
     story.send(session, cron.Put("gap/once", cron.Schedule("once", at_us=missed_ns // 1_000)))
@@ -85,7 +85,7 @@ def cross_a_gap(story: Story) -> None:
     assert missed_ns < _deadline(story, ALARMS, "past") < present_ns - 1
 
     _set_clock(story, present_ns + 1)
-    assert story.send(session, Alarms.wind("after", present_ns)) == story.machine.present_ns == present_ns + 1
+    assert story.send(session, Alarms.wind("after", present_ns)) == story.machine.state.present_ns == present_ns + 1
     story.send(session, cron.Delete("gap"), cron.Delete("gap/once"))
 
 
@@ -98,8 +98,8 @@ def set_the_present_back(story: Story) -> None:
         story.wall_ns = start_ns + entries_s * SECOND_NS
         story.propose(system.SetWall(start_ns + set_s * SECOND_NS))
         seen_ns = story.send(session, Alarms.wind("set back", start_ns + 30 * SECOND_NS))
-        assert (seen_ns, machine.wall_ns) == (start_ns + present_s * SECOND_NS, story.wall_ns)
-    assert not machine.present.of(BUNDLED)
+        assert (seen_ns, machine.state.wall_ns) == (start_ns + present_s * SECOND_NS, story.wall_ns)
+    assert not machine.state.present.of(BUNDLED)
     story.wait(35)
 
 
@@ -192,7 +192,7 @@ def _miss(story: Story, session: int, count: int, policy: cron.Policy, late_s: i
 
 def lose_workers_together(story: Story) -> None:
     """End the sessions of a worker and of the next in line. From level 7 on, that costs the item only one attempt."""
-    queue = f"lost at {story.machine.level}"
+    queue = f"lost at {story.machine.state.level}"
     holder, dead, living = (_waiter(story, queue) for _ in range(3))
     story.send(holder, queues.Enqueue(queue, b"", "item"))
     story.propose(system.Close(holder))
@@ -211,7 +211,7 @@ def lose_workers_together(story: Story) -> None:
 
 def let_a_claim_time_out(story: Story) -> None:
     """Let a gateway's keepalive count for the one of its two waiting callers that has half of its TTL left."""
-    queue, holder, gateway = f"timed out at {story.machine.level}", story.open(), story.open()
+    queue, holder, gateway = f"timed out at {story.machine.state.level}", story.open(), story.open()
     story.send(holder, queues.Enqueue(queue, b"", "item"), queues.TakeItems(queue, 100.0))
     take, callers = (story.registry.encode(queues.TakeItems(queue, wait=True)),), []
     for _ in range(2):
@@ -228,7 +228,7 @@ def let_a_claim_time_out(story: Story) -> None:
 
 def outwait_a_leader(story: Story) -> None:
     """Offer items to requests from an earlier term: in a queue that is resumed, and in one with 26 such requests."""
-    resumed, crowded = f"resumed at {story.machine.level}", f"crowded at {story.machine.level}"
+    resumed, crowded = f"resumed at {story.machine.state.level}", f"crowded at {story.machine.state.level}"
     old, is_new = _waiter(story, resumed), _is_new(story)
     story.send(old, *[queues.TakeItems(crowded, wait=True)] * 26)
     story.elect()
@@ -259,7 +259,7 @@ def serve_an_earlier_waiter(story: Story) -> None:
 
 def lose_listeners_together(story: Story) -> None:
     """End the session that has an outcome, and the next. From level 7 on, the outcome then waits for a keepalive."""
-    job, runner = f"failing at {story.machine.level}", story.open()
+    job, runner = f"failing at {story.machine.state.level}", story.open()
     first, dead, living, withdrawn = listeners = [story.open() for _ in range(4)]
     for session in listeners:
         story.send(session, cron.Subscribe((job,)), cron.AwaitFailure())
@@ -279,7 +279,7 @@ def lose_listeners_together(story: Story) -> None:
 
 def lose_a_reassigned_partition(story: Story) -> None:
     """Lose the holder of two partitions, one of which is already reassigned. Below level 7, its worker still waits."""
-    name = f"reassigned at {story.machine.level}"
+    name = f"reassigned at {story.machine.state.level}"
     dead, *others = (story.open() for _ in range(3))
     take = story.registry.encode(TakePartition(name, story.send(dead, JoinWorkers(name, 2))))
     # The third request acknowledges the two grants, which would otherwise be withdrawn before the session ends.
@@ -317,7 +317,7 @@ def keep_a_resized_semaphore(story: Story) -> None:
 
 
 def _is_new(story: Story) -> bool:
-    return story.machine.level >= 7
+    return story.machine.state.level >= 7
 
 
 def _fsm(story: Story, name: str) -> Any:
@@ -331,7 +331,7 @@ def _set_clock(story: Story, wall_ns: int) -> None:
 
 
 def _next_second(story: Story) -> int:
-    _set_clock(story, (story.machine.wall_ns // SECOND_NS + 1) * SECOND_NS)
+    _set_clock(story, (story.machine.state.wall_ns // SECOND_NS + 1) * SECOND_NS)
     return story.wall_ns
 
 

@@ -70,5 +70,5 @@ def test_each_entry_produces_the_same_state_as_in_the_released_version(release: 
         failures = [outcome.data for outcome in outcomes if outcome.kind is AnswerKind.ERROR]
         reached |= {one.decode() if one == TOO_EARLY else errors.decode(one).code for one in failures}
     assert ADDED.get(LEVELS[release], set()) - reached == set()
-    assert machine.revision > len(entries)
-    assert machine.level == LEVELS[release]
+    assert machine.state.revision > len(entries)
+    assert machine.state.level == LEVELS[release]

@@ -144,10 +144,10 @@ async def test_tokens_and_ids_grow_after_a_crash_in_the_first_interval(world: Wo
     await trio.sleep(1)
     await put(world, b"lost")
     assert node.replica is not None
-    revision = node.replica.machine.revision
+    revision = node.replica.machine.state.revision
     assert await restored_value(world) is None
-    assert node.replica.machine.system.id_floor > revision and node.replica.machine.revision > revision
-    assert node.replica.machine.hold_off_ends_ns is not None
+    assert node.replica.machine.system.id_floor > revision and node.replica.machine.state.revision > revision
+    assert node.replica.machine.hold_off.ends_ns is not None
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
@@ -204,8 +204,8 @@ async def test_the_hold_off_covers_the_session_ttl_of_the_restoring_node(world: 
     await back_up(world, storage, b"1")
     await restored_value(world)
     replica = world.nodes[0].replica
-    assert replica is not None and replica.machine.hold_off_ends_ns is not None
-    left_s = (replica.machine.hold_off_ends_ns - replica.machine.now_ns) / SECOND_NS
+    assert replica is not None and replica.machine.hold_off.ends_ns is not None
+    left_s = (replica.machine.hold_off.ends_ns - replica.machine.state.now_ns) / SECOND_NS
     assert left_s == pytest.approx(max(SESSION_TTLS_S), abs=3)
 
 
@@ -281,7 +281,7 @@ async def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_
     await back_up(world, storage, b"1")
     leader = await world.wait_for_leader()
     left_over, other = (node for node in world.nodes if node is not leader)
-    revision = left_over.replica.machine.revision - 1 if is_outdated else leader.replica.machine.revision
+    revision = left_over.replica.machine.state.revision - 1 if is_outdated else leader.replica.machine.state.revision
     term, index = leader.replica.raft.term, leader.replica.raft.last_index
     await leader.kill()
     await other.kill()

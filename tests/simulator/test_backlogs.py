@@ -130,7 +130,7 @@ def test_a_bystander_is_neither_delayed_nor_suspended(clock: str, own_clock: str
         await client.submit(Crowd.spread(50 * AT_ONCE, clock))
         world.nodes[0].slow_disk(lambda: SYNC_S)
         await call_for(client, Bystander, 9)
-        assert 0 < len(machine_of(world)._fsms[Crowd.fsm_name].rung) < 50 * AT_ONCE, "the backlog did not last"
+        assert 0 < len(machine_of(world).state.fsms[Crowd.fsm_name].rung) < 50 * AT_ONCE, "the backlog did not last"
         assert not suspended(world)
 
     play(story)
@@ -157,7 +157,7 @@ def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
         world.nodes[0].slow_disk(lambda: SYNC_S)
         await client.submit(Bystander.set(AT_ONCE - 5, MILLISECOND_NS // 10, "wall", True))
         await call_for(client, Bystander, 10)
-        assert 0 < len(machine_of(world)._fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
+        assert 0 < len(machine_of(world).state.fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
         assert not suspended(world)
 
     play(story, levels.CATCHES_UP)
@@ -170,7 +170,7 @@ def test_a_plugin_that_replays_a_gap_is_suspended_only_if_the_present_does_not_s
         world.nodes[0].slow_disk(lambda: SYNC_S)
         await gaps.step(world, 1_000 * gaps.HOUR_S)
         await trio.sleep(10)
-        assert machine_of(world).present.of(Crowd.fsm_name)
+        assert machine_of(world).state.present.of(Crowd.fsm_name)
         assert not suspended(world)
         await trio.sleep(10)
         assert suspended(world) == {Crowd.fsm_name}
@@ -206,7 +206,7 @@ def test_a_bundled_plugin_that_is_behind_is_not_suspended(level: int, caplog: py
             with trio.fail_after(8 * SYNC_S):
                 await client.submit(cron.Delete("absent"))
             await trio.sleep(1)
-        behind_s = (world.nodes[0].clock.wall_ns() - machine_of(world).present_ns) / SECOND_NS
+        behind_s = (world.nodes[0].clock.wall_ns() - machine_of(world).state.present_ns) / SECOND_NS
         assert (behind_s < 12) == (level >= levels.CATCHES_UP)
         assert not suspended(world)
 
@@ -221,7 +221,7 @@ def test_a_plugin_whose_timers_fit_into_one_entry_is_not_blamed_for_a_replay() -
         await overload_cron(world, client, 20)
         await gaps.step(world, gaps.HOUR_S)
         await call_for(client, Bystander, 12)
-        assert machine_of(world).wall_ns < world.nodes[0].clock.wall_ns() - 60 * SECOND_NS
+        assert machine_of(world).state.wall_ns < world.nodes[0].clock.wall_ns() - 60 * SECOND_NS
         assert not suspended(world)
 
     play(story, levels.CATCHES_UP - 1)

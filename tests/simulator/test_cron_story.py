@@ -59,7 +59,7 @@ class Story:
             others.cancel_scope.cancel()
         leader = await world.wait_for_leader()
         assert leader.replica is not None
-        self.check(leader.replica.machine._fsms["tauraft.cron"])
+        self.check(leader.replica.machine.state.fsms["tauraft.cron"])
         await world.wait_until(lambda: len({_applied(node) for node in world.nodes}) == 1)
         world.observe()
 
@@ -166,7 +166,7 @@ def is_quiet(world: World) -> bool:
     leader = world.leader
     if leader is None or leader.replica is None:
         return False
-    fsm: Any = leader.replica.machine._fsms["tauraft.cron"]
+    fsm: Any = leader.replica.machine.state.fsms["tauraft.cron"]
     return not (fsm.live or fsm.pending)
 
 
@@ -217,7 +217,7 @@ async def clocks_run_ahead_and_are_set_back(world: World) -> None:
     machine = leader.replica.machine
     steps = list(machine.system.wall_steps.values())
     assert steps and steps[-1].from_ns - steps[-1].to_ns > 3_650 * 86_400 * 10**9
-    assert len(machine._fsms["tauraft.cron"].ticks) < 80  # type: ignore[attr-defined]
+    assert len(machine.state.fsms["tauraft.cron"].ticks) < 80  # type: ignore[attr-defined]
 
 
 @pytest.mark.slow

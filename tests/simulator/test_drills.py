@@ -405,7 +405,7 @@ async def test_a_restore_continues_above_the_revisions_of_a_displaced_cluster(wo
     add_cut_off_backup(deployment, revision=1 << 52, cluster_id=records_of(other).load_genesis().cluster_id.hex())
     await claim_backups(world, original)
     [new] = await add(deployment)
-    assert new.replica.machine.revision > 1 << 52
+    assert new.replica.machine.state.revision > 1 << 52
 
 
 async def test_the_command_brings_a_displaced_cluster_back(world: World) -> None:
@@ -429,7 +429,7 @@ async def test_a_chosen_cluster_without_data_writes_a_backup_for_new_nodes(world
     await deployment.until_ready([empty])
     await empty.terminate()
     [new] = await add(deployment)
-    assert not new.replica.machine.user_commands
+    assert not new.replica.machine.state.user_commands
 
 
 async def test_the_command_replaces_a_lost_key(world: World) -> None:

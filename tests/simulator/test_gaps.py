@@ -43,11 +43,11 @@ class Site:
 
     @property
     def is_catching_up(self) -> bool:
-        return self.machine.present_ns > self.machine.wall_ns or bool(self.machine.system.passes)
+        return self.machine.state.present_ns > self.machine.state.wall_ns or bool(self.machine.system.passes)
 
     @property
     def auctions(self) -> Any:
-        return self.machine._fsms[Auctions.fsm_name]
+        return self.machine.state.fsms[Auctions.fsm_name]
 
     async def schedule(self, count: int, spec: str = f"@every {PERIOD_S}s", **options: Any) -> None:
         for number in range(count):
@@ -55,7 +55,9 @@ class Site:
 
     async def caught_up(self) -> None:
         real_s = self.real_s
-        await self.world.wait_until(lambda: self.machine.wall_ns >= real_s * SECOND_NS and not self.is_catching_up)
+        await self.world.wait_until(
+            lambda: self.machine.state.wall_ns >= real_s * SECOND_NS and not self.is_catching_up
+        )
 
     async def until_catching_up(self) -> None:
         with trio.fail_after(30):
@@ -63,12 +65,12 @@ class Site:
                 await trio.sleep(0.0005)
 
     def ticks(self, state: str) -> list[tuple[str, float]]:
-        ticks = self.machine._fsms[cron.CRON].ticks
+        ticks = self.machine.state.fsms[cron.CRON].ticks
         return [(job, at.timestamp()) for (job, at), tick in ticks.items() if tick.state == state]
 
     def decided_at_s(self) -> list[float]:
         """Return when cron has skipped each tick, by the time that it saw."""
-        ticks = self.machine._fsms[cron.CRON].ticks
+        ticks = self.machine.state.fsms[cron.CRON].ticks
         return [tick.finished.timestamp() for tick in ticks.values() if tick.finished]
 
 
@@ -191,7 +193,7 @@ def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once
         await gaps.step(site.world, WEEKEND_S)
         await site.until_catching_up()
         times_ns: list[int] = []
-        site.machine.on_changes.append(lambda frames: times_ns.extend(frame.wall_ns for frame in frames))
+        site.machine.listeners.on_changes.append(lambda frames: times_ns.extend(frame.wall_ns for frame in frames))
         await site.submit(Auctions.bid())
         assert site.is_catching_up, "the command has waited for the timers"
         assert min(site.auctions.seen["wall"], *times_ns) > (site.real_s - 5) * SECOND_NS
@@ -221,11 +223,11 @@ def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_futu
         node.slow_disk(lambda: 0.2)
         await site.until_catching_up()
         await gaps.step(site.world, PERIOD_S + 60 - WEEKEND_S)
-        await site.world.wait_until(lambda: site.machine.present_ns < (site.real_s + 5) * SECOND_NS)
+        await site.world.wait_until(lambda: site.machine.state.present_ns < (site.real_s + 5) * SECOND_NS)
         node.slow_disk(None)
         await site.caught_up()
         await site.submit(Put("k", b""))
-        stands = site.machine._fsms[cron.CRON].stands
+        stands = site.machine.state.fsms[cron.CRON].stands
         assert all(site.real_s < stand.next_us / 1e6 <= site.real_s + PERIOD_S for stand in stands.values())
 
     play(story, replicas=1, level=level)
@@ -248,7 +250,7 @@ def test_below_level_7_the_log_has_no_catch_up() -> None:
         await site.schedule(2 * MANY)
         await gaps.step(site.world, 3 * PERIOD_S)
         real_s = site.real_s
-        while site.machine.wall_ns < real_s * SECOND_NS:
+        while site.machine.state.wall_ns < real_s * SECOND_NS:
             assert not site.is_catching_up
             await trio.sleep(0.001)
         assert set(Counter(job for job, _ in site.ticks("SKIPPED")).values()) == {2}

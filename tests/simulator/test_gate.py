@@ -87,7 +87,7 @@ def test_commands_and_linearizable_reads_time_out_with_the_reason(is_on_follower
             for call in (partial(client.submit, Put("key", b"1")), partial(client.query, Get("key"))):
                 with pytest.raises(errors.TauraftError, match=cause()):
                     await call(timeout_s=3)
-            assert not list(leader.replica.machine.answer(Keys()))
+            assert not list(leader.replica.machine.runner.answer(Keys()))
 
     play(story, is_on_follower)
 

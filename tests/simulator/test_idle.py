@@ -41,14 +41,14 @@ async def test_waiters_and_deadlines_commit_nothing_while_they_wait(world: World
 
         leader = await world.wait_for_leader()
         assert leader.replica is not None
-        before, revision = leader.replica.raft.log.commit, leader.replica.machine.revision
+        before, revision = leader.replica.raft.log.commit, leader.replica.machine.state.revision
         assert sum(len(session.tickets) for session in leader.replica.machine.sessions) == MANY
         await trio.sleep(MINUTE_S)
         told = committed(leader, before)
         renewals = len(clients) * MINUTE_S / (TTL_S / 3)
         assert set(told) == {"KeepAlive", "entries"}, told
         assert MINUTE_S / TTL_S <= told["entries"] <= renewals + len(clients)
-        assert leader.replica.machine.revision - revision <= told["KeepAlive"]
+        assert leader.replica.machine.state.revision - revision <= told["KeepAlive"]
         assert not any(client.is_lost for client in clients)
         nursery.cancel_scope.cancel()
     for client in clients:

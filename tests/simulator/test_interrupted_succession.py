@@ -39,11 +39,11 @@ async def test_an_earlier_recovery_does_not_replace_a_later_cluster(world: World
     pods = await add(deployment, 3)
     await deployment.put(pods[0], b"production")
     await trio.sleep(20)
-    revision = pods[0].replica.machine.revision
+    revision = pods[0].replica.machine.state.revision
     deployment.restart([stale])
     await trio.sleep(40)
     await deployment.until_ready(pods)
-    fall = max(0, revision - pods[0].replica.machine.revision)
+    fall = max(0, revision - pods[0].replica.machine.state.revision)
     assert (await deployment.get(pods[0]), fall) == (b"production", 0)
 
 

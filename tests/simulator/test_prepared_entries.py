@@ -23,7 +23,7 @@ async def start(world, *, is_far=False):
 
 
 def shop_on(node):
-    return node.replica.machine._fsms[NAME]
+    return node.replica.machine.state.fsms[NAME]
 
 
 def batches_after(node, index):
@@ -84,7 +84,7 @@ async def test_large_effects_are_spread_over_entries_and_appear_at_once(world):
     async with world.client(home=leader) as client:
         await client.submit(Put("k", b""))
         index, counts = leader.replica.applied_index, set()
-        leader.replica.machine.on_changes.append(lambda frames: counts.add(len(shop_on(leader).pages)))
+        leader.replica.machine.listeners.on_changes.append(lambda frames: counts.add(len(shop_on(leader).pages)))
         await client.submit(Shop.publish(0, bytes(PIECE_BYTES // 4), 9))
         assert [batch.piece for batch in batches_after(leader, index) if batch.effects] == [(0, 3), (1, 3), (2, 3)]
     await trio.sleep(1)

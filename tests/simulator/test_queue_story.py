@@ -73,7 +73,7 @@ async def story(world: World) -> None:
     await world.wait_until(lambda: all(node.replica is not None for node in world.nodes) or _start_all(world))
     leader = await world.wait_for_leader()
     assert leader.replica is not None
-    rows = leader.replica.machine._fsms["tauraft.queues"].items  # type: ignore[attr-defined]
+    rows = leader.replica.machine.state.fsms["tauraft.queues"].items  # type: ignore[attr-defined]
     assert {key[1]: row.state for key, row in rows.items()} == {str(number): "acked" for number in range(ITEMS)}
     assert set(acknowledged) <= {str(number) for number in range(ITEMS)}
     await world.wait_until(lambda: len({_applied(node) for node in world.nodes}) == 1)

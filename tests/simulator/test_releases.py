@@ -93,8 +93,8 @@ def test_a_downgraded_member_stops_before_a_command_with_an_unknown_field(is_par
     old = Harness(OldNotes)
     session = old.open()
     session.run(OldAdd("a"))
-    before = old.machine.revision, old.machine.applied_index, old.machine.tables.digest()
+    before = old.machine.state.revision, old.machine.applied_index, old.machine.tables.digest()
     command: Command[object] = NewAdd("a", "new")
     with pytest.raises(PluginMissing, match="newer version"):
         session.run(Transaction((encode_message(OldAdd("b")), encode_message(command))) if is_part else command)
-    assert (old.machine.revision, old.machine.applied_index, old.machine.tables.digest()) == before
+    assert (old.machine.state.revision, old.machine.applied_index, old.machine.tables.digest()) == before

@@ -49,7 +49,7 @@ async def test_the_backup_does_not_wait_for_a_hopeless_departure(world: World) -
     await deployment.until_ready(pods)
     await trio.sleep(5)
     await deployment.put(survivor, b"last")
-    revision = survivor.replica.machine.revision
+    revision = survivor.replica.machine.state.revision
     for pod in lost:
         await pod.kill()
     async with trio.open_nursery() as tasks:

@@ -123,7 +123,7 @@ def is_migrating(machine):
 
 
 def is_upgraded(machine):
-    return not machine.outdated_plugins() and not machine.paused
+    return not machine.outdated_plugins() and not machine.state.paused
 
 
 def warnings_of(cluster):
@@ -245,7 +245,7 @@ def test_a_migration_that_the_rise_to_level_8_interrupts_begins_again(monkeypatc
         wait_for(cluster, is_migrating)
         cluster.world.nodes[0].newest_level = levels.LOGS_EFFECTS
         cluster.restart(0)
-        wait_for(cluster, lambda machine: machine.level == levels.LOGS_EFFECTS)
+        wait_for(cluster, lambda machine: machine.state.level == levels.LOGS_EFFECTS)
         assert cluster.active_version(NAME) == 1
         wait_for(cluster, is_upgraded)
         assert cluster.client().query(Second.indexed()) == ROWS
@@ -356,8 +356,8 @@ def test_a_member_that_loads_a_large_snapshot_does_not_end_the_migration(monkeyp
         cluster.advance(3.5)
         cluster._do(compact)
         cluster.heal()
-        wait_for(cluster, lambda machine: machine.is_discarded, late)
-        wait_for(cluster, lambda machine: not machine.is_discarded, late)
+        wait_for(cluster, lambda machine: machine.state.is_discarded, late)
+        wait_for(cluster, lambda machine: not machine.state.is_discarded, late)
         assert leader.machine.conversion.row.trial == trial
         wait_for(cluster, is_upgraded, late)
 

@@ -71,7 +71,7 @@ async def restore(host: SimulatedHost, backup: Backup, *, hold_off_s: float | No
     await new_cluster.write_first_state(
         new_cluster.OldState(machine, ""),
         me,
-        choose_floor(machine.revision, now_ns, machine.wall_ns).revision,
+        choose_floor(machine.state.revision, now_ns, machine.state.wall_ns).revision,
         SnapshotMover(SnapshotStore(paths.snapshots, files=files, secret=host.name.encode()), host.clock, run_at_once),
         partial(SegmentLog, paths.log, files=files),
         hold_off_s=hold_off_s,
@@ -335,7 +335,7 @@ async def test_heal_refuses_an_impossible_hold_off_before_it_dissolves_anything(
     for seconds in (-1, 3601, float("nan")):
         with pytest.raises(InvalidArgument, match="between 0 and 3600"):
             await heal(discarded, kept, hold_off_s=seconds)
-    assert replica_of(discarded).machine.ending is None
+    assert replica_of(discarded).machine.state.ending is None
 
 
 @pytest.mark.simulation(seed=1, count=2)

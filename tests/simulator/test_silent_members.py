@@ -37,7 +37,9 @@ async def run_old_cluster(world):
     for node in world.nodes:
         node.newest_level = OLD
     world.start_all()
-    await world.wait_until(lambda: all(node.replica and node.replica.machine.level == OLD for node in world.nodes))
+    await world.wait_until(
+        lambda: all(node.replica and node.replica.machine.state.level == OLD for node in world.nodes)
+    )
 
 
 async def upgrade(*nodes):
@@ -91,7 +93,7 @@ def test_a_start_fails_and_names_a_running_member_that_is_too_old():
         assert trio.current_time() - began_s >= LEVEL_WAIT_S
         named = f": {name_of(first.replica, old.replica.me)}. A rolling upgrade works only from"
         assert named in str(refusal) and any(named in warning for warning in report.warnings(first.replica))
-        assert {node.replica.machine.level for node in world.nodes} == {OLD}
+        assert {node.replica.machine.state.level for node in world.nodes} == {OLD}
         await upgrade(old)
         assert await level_at_start(world, first) == levels.NEWEST
 
@@ -104,7 +106,7 @@ def test_a_relayed_program_starts_although_its_member_has_not_applied_the_log():
         for node in others:
             node.start()
         leader = await world.wait_for_leader()
-        await world.wait_until(lambda: leader.replica.machine.level == levels.NEWEST)
+        await world.wait_until(lambda: leader.replica.machine.state.level == levels.NEWEST)
         world.network.cut(leader.peer_id, lagging.peer_id)
         lagging.start()
         await world.wait_until(lambda: lagging.is_up)

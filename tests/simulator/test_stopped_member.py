@@ -64,7 +64,7 @@ async def test_a_member_that_cannot_load_its_repair_votes_and_says_what_it_lacks
 
 async def test_a_stopped_member_neither_repairs_itself_nor_halts_after_a_verdict(world):
     _, follower = await roll_back(world, ORIGINAL)
-    applying, checkpoints = follower.replica.applying, follower.replica.machine.checkpoints
+    applying, checkpoints = follower.replica.applying, follower.replica.machine.answers.checkpoints
     index, _ = checkpoints.answer(0)
     for part in SYSTEM, NAME:
         assert not applying.compare_with_majority(Verdict(index, pack_parts({**checkpoints.parts(index), part: b"?"})))

@@ -54,7 +54,7 @@ def test_all_members_follow_a_busy_writer_closely_and_get_its_last_write():
         written = []
 
         def slowest():
-            return min(node.replica.machine.revision for node in cluster.world.nodes)
+            return min(node.replica.machine.state.revision for node in cluster.world.nodes)
 
         for _ in range(60):
             written.append((client.kv.put("k", b"v"), client.now()))
@@ -71,7 +71,7 @@ def lag_behind_a_busy_writer_s(cluster, client, between=lambda: None):
     began, written, lag_s = client.now(), [], 0.0
     while client.now() < began + 0.45:
         written.append((client.kv.put("k", b"v"), client.now()))
-        slowest = min(node.replica.machine.revision for node in cluster.world.nodes)
+        slowest = min(node.replica.machine.state.revision for node in cluster.world.nodes)
         written = [(revision, at) for revision, at in written if revision > slowest]
         if written and client.now() > began + 0.3:
             lag_s = max(lag_s, client.now() - written[0][1])
@@ -87,7 +87,7 @@ def test_an_unattended_spare_member_lags_under_load_but_gets_the_last_write_prom
         assert 4 * WITHHELD_S < lag_behind_a_busy_writer_s(cluster, client) <= UNATTENDED_NS / 1e9 + 2 * WAYS_S
         last = client.kv.put("k", b"v")
         cluster.advance(WITHHELD_S + WAYS_S)
-        assert all(node.replica.machine.revision >= last for node in cluster.world.nodes)
+        assert all(node.replica.machine.state.revision >= last for node in cluster.world.nodes)
 
 
 @pytest.mark.slow

@@ -169,7 +169,10 @@ class SimulatedHost:
             return f"{self.name}: {why}"
         replica = namespace.replica
         members = sorted(member.peer_id for member in replica.raft.membership.all_members())
-        leader, data = replica.leader and replica.leader.peer_id, "data" if replica.machine.has_data else "no data"
+        leader, data = (
+            replica.leader and replica.leader.peer_id,
+            "data" if replica.machine.state.has_data else "no data",
+        )
         return f"{self.name}: {replica.cluster_id.hex()[:6]} of {members}, led by {leader}, {data}"
 
     @property
@@ -191,7 +194,7 @@ class SimulatedHost:
     @property
     def has_data(self) -> bool:
         replica = None if self.namespace is None else self.namespace.replica
-        return replica is not None and replica.machine.has_data
+        return replica is not None and replica.machine.state.has_data
 
     async def keys(self) -> set[str]:
         """Return the keys in this node's cluster, or an empty set while the node is moving between clusters.
@@ -203,7 +206,7 @@ class SimulatedHost:
             return set()
         with trio.move_on_after(10) as patience:  # a replica that leaves its cluster meanwhile never answers
             await confirm_read(replica)
-        return set() if patience.cancelled_caught else set(replica.machine.answer(Keys()))
+        return set() if patience.cancelled_caught else set(replica.machine.runner.answer(Keys()))
 
     def archived(self, directory: Path) -> set[str]:
         """Return the keys in the backups that dissolved clusters have left on this node's disk."""
@@ -213,7 +216,7 @@ class SimulatedHost:
             if ".old-" in folder and self.disk.exists(path):
                 copy = directory / f"{self.name}{folder}.tar"
                 copy.write_bytes(read_whole(self.disk, path))
-                found.update(read_archive(str(copy)).answer(Keys()))
+                found.update(read_archive(str(copy)).runner.answer(Keys()))
         return found
 
     async def write(self, key: str) -> None:

@@ -18,7 +18,7 @@ def cluster(monkeypatch):
         node.plugins = (First, Second)
         cluster.restart(0)
         for _ in range(1_000):
-            if node.replica is not None and node.replica.machine.paused:
+            if node.replica is not None and node.replica.machine.state.paused:
                 break
             cluster.advance(0.05)
         yield cluster

@@ -68,7 +68,7 @@ def play(seed: int, steps: int, *, skips: bool) -> list[object]:
             engine_of(cluster).skip_idle = lambda most_s: 0.0
         cluster.advance(1)
         host: Any = cluster._caller.host
-        host.replica.machine.on_changes.append(record)
+        host.replica.machine.listeners.on_changes.append(record)
         stack.enter_context(cluster.kv.watch(prefix=""))
         holds = [stack.enter_context(cluster.lock("plain")), stack.enter_context(cluster.lock("renewed", ttl=200.2))]
         queue = cluster.queue("work")

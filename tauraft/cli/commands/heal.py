@@ -97,7 +97,7 @@ def _import_missing_keys(target: Target, kept: str) -> int:
     archive, imported, cursor = read_archive(path), 0, None
     with target.client() as client:
         while True:
-            page = archive.answer(Items(limit=PAGE, cursor=cursor))
+            page = archive.runner.answer(Items(limit=PAGE, cursor=cursor))
             for entry in page:
                 if entry.lease is None and entry.expires_in != 0:
                     try:

@@ -160,4 +160,6 @@ def fingerprint_of(machine: Machine) -> str:
     if system.decisions.get(0) is not None:
         settings.append(system.decisions.digest)
     quota = None if system.quota is None or system.quota.is_automatic else system.quota.size_bytes
-    return blake2b(repr((machine.user_commands, rows, settings, quota)).encode(), digest_size=DIGEST_BYTES).hexdigest()
+    return blake2b(
+        repr((machine.state.user_commands, rows, settings, quota)).encode(), digest_size=DIGEST_BYTES
+    ).hexdigest()

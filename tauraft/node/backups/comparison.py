@@ -33,7 +33,7 @@ class Comparison:
 
 def summarize(machine: Machine, end: LogEnd) -> LogSummary:
     """Describe a member whose state is ``machine``, and whose log reaches to ``end``."""
-    return LogSummary(end, machine.revision, catalog.fingerprint_of(machine), machine.user_commands)
+    return LogSummary(end, machine.state.revision, catalog.fingerprint_of(machine), machine.state.user_commands)
 
 
 async def compare_with_backups(storage: BackupStorage, log: LogSummary) -> Comparison:

@@ -21,7 +21,7 @@ def covers_stop(backup: StoredBackup, mark: Sign) -> bool:
 
 def is_ahead(backup: StoredBackup, machine: Machine) -> bool:
     """Return whether ``backup`` cannot be a past state of ``machine``. That is normal for a member that lags."""
-    return backup.revision > machine.revision or backup.index > machine.applied_index
+    return backup.revision > machine.state.revision or backup.index > machine.applied_index
 
 
 class Gaps:

@@ -150,7 +150,7 @@ class Restorer:
                 now_ns, generation = self._clock.wall_ns(), self._folder.view.generation + 1
                 if self._loaded is not None:
                     machine = self._loaded.machine
-                    floor = choose_floor(max(self._highest, machine.revision), now_ns, machine.wall_ns)
+                    floor = choose_floor(max(self._highest, machine.state.revision), now_ns, machine.state.wall_ns)
                     generation = floor.revision
                 try:
                     if not await self._claim(Sign(own, host, self._highest, peer_id=me.peer_id), generation):
@@ -176,7 +176,7 @@ class Restorer:
             tasks.start_soon(keep_signing)
             waiting(f"this node is restoring the backup {self._storage.url}/{backup.name}")
             old = new_cluster.OldState(machine, backup.cluster_id)
-            hold_off_s = max(session_ttl_s, machine.needed_hold_off_ns() / SECOND_NS)
+            hold_off_s = max(session_ttl_s, machine.hold_off.needed_ns() / SECOND_NS)
             await new_cluster.write_first_state(old, me, floor.revision, snapshots, make_log, hold_off_s=hold_off_s)
             tasks.cancel_scope.cancel()
         missing = self._missing_after(backup)
@@ -270,7 +270,7 @@ class Restorer:
         for backup in backups:
             if backup.is_complete(listing) and backup not in self._damaged:
                 verdict = await self._judge_backup(backup)
-                if self._loaded is None or self._loaded.machine.has_data or self._damaged.isdisjoint(backups):
+                if self._loaded is None or self._loaded.machine.state.has_data or self._damaged.isdisjoint(backups):
                     return verdict
                 break  # a backup without data is no substitute for a damaged one
             if not backup.is_complete(listing) and backup not in self._cut_off:

@@ -116,7 +116,7 @@ class BackupWriter:
                     await trio.sleep(QUICK_RETRY_S)
             if self._standing is Standing.SUPERSEDED and not replica.is_removed:
                 is_saved, problem = False, f"another cluster has replaced this one in {self._storage.url}"
-            elif is_saved and self._standing in _UNNAMED and replica.machine.has_data:
+            elif is_saved and self._standing in _UNNAMED and replica.machine.state.has_data:
                 is_saved, problem = False, self._folder.why_not_restored(self._cluster_id)
             raft = replica.raft
             is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
@@ -220,9 +220,9 @@ class BackupWriter:
         return Sign(
             self._cluster_id,
             host,
-            machine.revision,
+            machine.state.revision,
             peer_id=replica.peer_id,
-            has_data=machine.has_data,
+            has_data=machine.state.has_data,
             term=replica.raft.log.last_term,
             index=replica.raft.last_index,
         )
@@ -263,7 +263,11 @@ class BackupWriter:
                 has_duty = was_leader or (replica.is_disk_full and replica.raft.leader is None)
                 if has_duty and self._is_state_sound and self._is_due(listing):
                     await self._prune(await self._back_up(is_final=False))
-                elif was_leader and replica.machine.has_data and self._needs_renewal(listing, replica.clock.wall_ns()):
+                elif (
+                    was_leader
+                    and replica.machine.state.has_data
+                    and self._needs_renewal(listing, replica.clock.wall_ns())
+                ):
                     pause_s = min(pause_s, RETRY_S)
                     with suppress(TauraftError):  # a backup has the date of its last entry
                         replica.propose_system(Tick())
@@ -300,7 +304,7 @@ class BackupWriter:
             return False
         if self._standing is Standing.FOREIGN and self._replica.is_removed:
             return False  # it may have outlived its cluster, whose folder has been emptied for another one
-        if not machine.has_data:
+        if not machine.state.has_data:
             # After a crash in the first interval, this backup makes the next cluster raise its tokens and hold off.
             view = self._folder.view
             backups = view.backups_to_restore if view.current == self._cluster_id else view.backups
@@ -308,9 +312,9 @@ class BackupWriter:
         if newest is None:
             return True
         is_outdated = (
-            self._needs_renewal(listing, machine.wall_ns) or catalog.fingerprint_of(machine) != newest.fingerprint
+            self._needs_renewal(listing, machine.state.wall_ns) or catalog.fingerprint_of(machine) != newest.fingerprint
         )
-        return (machine.revision, machine.applied_index) > (newest.revision, newest.index) and is_outdated
+        return (machine.state.revision, machine.applied_index) > (newest.revision, newest.index) and is_outdated
 
     def _needs_renewal(self, listing: Listing, now_ns: int) -> bool:
         newest = self._newest_own(listing)

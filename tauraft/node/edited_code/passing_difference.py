@@ -61,5 +61,5 @@ async def skip_passing_difference(
                 "the history may have a gap",
                 mover.namespace,
                 " or ".join(fsm.fsm_name for fsm in machine.receipts.third_party),
-                machine.revision,
+                machine.state.revision,
             )

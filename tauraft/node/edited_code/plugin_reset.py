@@ -128,7 +128,7 @@ class PluginReset:
             stopped = await self._load(registry, log, saved, self._snapshots, newest)
             for _ in stopped.replay(uses_logged_receipts=False):
                 await trio.lowlevel.checkpoint()
-            if stopped.differing or stopped.machine.revision != read_header(last.extra).revision:
+            if stopped.differing or stopped.machine.state.revision != read_header(last.extra).revision:
                 stopped = await self._load(registry, log, saved, directory, last)
                 await self._mover_of(self._store_in(self._snapshots)).take(stopped.machine, lambda: True)
 
@@ -160,7 +160,9 @@ class PluginReset:
                 ) from None
         commands = [command for name in names for command in (Retire(name), Resume(name))]
         items = [(0, 0, 0, 0, encode_message(command)) for command in commands]
-        data = Batch(machine.now_ns, machine.wall_ns, self._record.me.peer_id, items, skips_timers=True).encode()
+        data = Batch(
+            machine.state.now_ns, machine.state.wall_ns, self._record.me.peer_id, items, skips_timers=True
+        ).encode()
         machine.apply(Entry(machine.applied_index + 1, machine.applied_term, EntryKind.BATCH, data))
         await self._mover_of(self._store_in(self._snapshots)).take(machine, lambda: True)
         remove_tree(self._files, self._last_state)
@@ -183,13 +185,13 @@ class PluginReset:
             stopped = await self._load(lenient, log, saved, directory, newest)
             machine, stopped.dropped = stopped.machine, names
             machine.manifest.entries_after = partial(_read_after, log)  # to name an edit of another plugin
-            if machine.successor is None and machine.paused in names:
-                machine.activation.abandon_migration(machine.paused)  # a stand-in cannot continue it
+            if machine.state.successor is None and machine.state.paused in names:
+                machine.activation.abandon_migration(machine.state.paused)  # a stand-in cannot continue it
             for _ in stopped.replay(has_other_code=lambda: lenient.decoded > 0):
                 _must_be_exact(stopped, lenient)
                 await trio.lowlevel.checkpoint()
             if machine.conversion.lacks_rows:
-                machine.activation.abandon_migration(machine.paused)
+                machine.activation.abandon_migration(machine.state.paused)
             return machine, not stopped.unchecked_from
 
         unchecked, with_stand_in = None, ""

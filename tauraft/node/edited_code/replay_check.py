@@ -44,12 +44,12 @@ class ReplayCheck:
     async def run(self) -> None:
         """Save the digests of all plugins periodically, and when this task is cancelled. Return at level 8."""
         try:
-            while self._machine.level < levels.LOGS_EFFECTS:
+            while self._machine.state.level < levels.LOGS_EFFECTS:
                 applied = trio.Event()
                 self._replica.when_applied(self._machine.applied_index + 1, applied.set)
                 await applied.wait()
                 await trio.sleep(SAVE_EVERY_S)
-                if self._machine.revision != self._of_all.revision:
+                if self._machine.state.revision != self._of_all.revision:
                     self._save_all()
                 self._file.close()  # a node may have a thousand idle namespaces
         finally:
@@ -66,7 +66,7 @@ class ReplayCheck:
         machine = self._machine
         differing = saved.differing(compute(machine))
         if saved.revision:
-            has_shifted = saved.revision != machine.revision
+            has_shifted = saved.revision != machine.state.revision
         else:  # 0.6.0 saved no revision
             has_shifted = bool(differing) and self._replica.results.has_met_unopened
         if not (differing or has_shifted) or not machine.receipts.third_party:
@@ -95,14 +95,14 @@ class ReplayCheck:
         # Evidence against this replay may still come from later entries, and must not be overwritten.
         if index <= self._saved_through or index < self._replica.results.replay_end or not self._has_plugin_run:
             return
-        if plugins and self._machine.level < levels.LOGS_EFFECTS:  # this entry may have raised the level
+        if plugins and self._machine.state.level < levels.LOGS_EFFECTS:  # this entry may have raised the level
             self._of_third_party = SavedDigests.of_third_party(self._machine)
         if plugins or steps[0] != steps[-1]:
             self._save()
 
     def _save_all(self) -> None:
         machine = self._machine
-        is_needed = machine.level < levels.LOGS_EFFECTS and machine.receipts.third_party
+        is_needed = machine.state.level < levels.LOGS_EFFECTS and machine.receipts.third_party
         if not is_needed or not self._replica.condition.may_save_digests:
             return
         if machine.applied_index >= self._saved_through and machine.applied_index > self._of_all.entry:
@@ -110,7 +110,7 @@ class ReplayCheck:
             self._save()
 
     def _forget(self) -> None:
-        if self._of_all.entry or self._of_third_party.entry or self._machine.level < levels.LOGS_EFFECTS:
+        if self._of_all.entry or self._of_third_party.entry or self._machine.state.level < levels.LOGS_EFFECTS:
             self._of_all = self._of_third_party = SavedDigests()
             self._file.save(self._machine.applied_index, self._machine.applied_term, SavedEvidence())
             self._file.close()

@@ -83,17 +83,17 @@ class StoppedLog:
             return
         logged = receipts_in(entries_after(self._log, start) if uses_logged_receipts else ())
         machine.receipts.expect([*logged, *self._saved.receipts], start)
-        sessions = UnopenedSessions(machine.revision)
+        sessions = UnopenedSessions(machine.state.revision)
         for entry in entries_after(self._log, start):
-            commands_before, has_receipt = machine.user_commands, entry.index in machine.receipts.expected
-            is_old = machine.level < levels.LOGS_EFFECTS
+            commands_before, has_receipt = machine.state.user_commands, entry.index in machine.receipts.expected
+            is_old = machine.state.level < levels.LOGS_EFFECTS
             if entry.kind is EntryKind.BATCH:
                 self._apply(entry, sessions, may_differ=is_old or self._is_in_doubt)
             else:
                 machine.skip(entry.index, entry.term)
                 machine.membership = membership_after(machine.membership, entry)
             self._has_other_code |= has_other_code() or bool(self.changed)
-            self._check(lacks_receipt=is_old and not has_receipt and machine.user_commands != commands_before)
+            self._check(lacks_receipt=is_old and not has_receipt and machine.state.user_commands != commands_before)
             yield entry
 
     @property

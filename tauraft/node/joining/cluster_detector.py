@@ -236,7 +236,7 @@ class ClusterDetector:
         replica.rivals.is_at(other, tuple(contacts))
         if report.is_pristine is None:
             return  # the peer may be the remnant of a cluster that has no quorum
-        match meet(Side(replica.cluster_id, replica.machine.is_pristine), Side(other, report.is_pristine)):
+        match meet(Side(replica.cluster_id, replica.machine.state.is_pristine), Side(other, report.is_pristine)):
             case Outcome.DISSOLVE:
                 try:
                     replica.propose_system(Dissolve(other, tuple(contacts)))

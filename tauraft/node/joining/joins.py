@@ -62,8 +62,8 @@ class Joins:
         replica = self._replica
         with trio.move_on_after(CONFIRM_S):
             await confirm_read(replica)
-            if replica.machine.ending is None and replica.missing_plugin is None:
-                return replica.machine.is_pristine
+            if replica.machine.state.ending is None and replica.missing_plugin is None:
+                return replica.machine.state.is_pristine
         return None
 
     async def join(self, request: JoinRequest) -> JoinAccepted | JoinRefused | NotLeader:
@@ -89,7 +89,9 @@ class Joins:
         )
         keys = tuple(key.secret for key in self._node.keys) if request.token else ()
         # A recovered member may be replaced before it could claim the backup folder (SAFETY 85).
-        predecessors = self._records.load_predecessors() if replica.machine.level >= levels.NAMES_PREDECESSORS else ()
+        predecessors = (
+            self._records.load_predecessors() if replica.machine.state.level >= levels.NAMES_PREDECESSORS else ()
+        )
         return JoinAccepted(self._genesis, members, keys, predecessors)
 
     async def _why_not(self, request: JoinRequest) -> str:

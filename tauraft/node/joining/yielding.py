@@ -52,8 +52,8 @@ class Yielding:
         self._answered_ns[rival] = replica.clock_ns()
         self._answering.add(rival)
         replica.gate.add(self._why_yielding)
-        if replica.machine.level >= levels.PROLONGS_HOLD_OFF:
-            self._hold_off_ns = max(self._hold_off_ns, replica.machine.needed_hold_off_ns())
+        if replica.machine.state.level >= levels.PROLONGS_HOLD_OFF:
+            self._hold_off_ns = max(self._hold_off_ns, replica.machine.hold_off.needed_ns())
             with suppress(TauraftError):  # there is no leader now, and the next answer proposes it again
                 replica.propose_system(ProlongHoldOff(self._hold_off_ns))
 
@@ -87,13 +87,13 @@ class Yielding:
         machine = self._replica.machine
         decision = machine.system.decisions.get(0)
         is_kept = decision is not None and decision.cluster_id == self._replica.cluster_id
-        return self.is_derived and machine.hold_off_ends_ns is not None and not is_kept
+        return self.is_derived and machine.hold_off.ends_ns is not None and not is_kept
 
     def _why_searching(self) -> str:
         # The pause could end sessions, so it is limited to a cluster that has granted nothing yet, or has no sessions.
         # Below level 8, no prolonged hold-off shows that the cluster was yielding before it restarted.
         machine = self._replica.machine
-        may_have_yielded = machine.level < levels.PROLONGS_HOLD_OFF and self._is_young and not machine.sessions
+        may_have_yielded = machine.state.level < levels.PROLONGS_HOLD_OFF and self._is_young and not machine.sessions
         if not (self._is_first_search or self._is_in_first_hold_off or may_have_yielded):
             return ""
         return "this cluster was restored or recovered, and first searches for others of its name for a few seconds"

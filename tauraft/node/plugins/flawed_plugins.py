@@ -27,7 +27,9 @@ async def check_flaws(replica: Replica) -> None:
     newest = {name: version for name, version, _ in registry.supported()}
     for name, version in newest.items():
         for mistake in () if is_bundled(name) else mistakes_of(registry.class_of(name, version)):
-            machine.warn(f"{name} version {version}: {mistake}. If that version is active, correct it in a new one")
+            machine.diagnostics.warn(
+                f"{name} version {version}: {mistake}. If that version is active, correct it in a new one"
+            )
     if not registry.flaws:
         return
     # Wait for a leader first. Otherwise the read would need a retry, and could finish after the node's start has
@@ -39,7 +41,7 @@ async def check_flaws(replica: Replica) -> None:
         active_version = 0 if active is None else active.version
         if version == active_version:
             warning = f"{name} version {version} can lose or misread data; correct it in a new version. {flaws}"
-            machine.warnings.append(warning)
+            machine.diagnostics.warnings.append(warning)
             _log.warning("%s: %s", replica.namespace, warning)
         elif version == newest[name] > active_version and name not in machine.system.retired:
             raise InvalidOption(f"{name} version {version} cannot be used: {flaws}", option="plugins")

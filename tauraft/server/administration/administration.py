@@ -207,7 +207,7 @@ class Administration:
 
     async def _tables(self, arguments: dict[str, Any]) -> Any:
         self._replica.machine.must_have_rows()
-        self._replica.machine.wake_all()
+        self._replica.machine.runner.wake_all()
         return described(self._replica.machine.tables, self._replica.recorder.shapes())
 
     async def _browse(self, arguments: dict[str, Any]) -> Any:
@@ -222,7 +222,7 @@ class Administration:
             owners = [name.partition("/")[0] for name, shape in known if shape.view == wanted]
             await wait_for_timers(self._replica, owners, SQL_TIMEOUT_S)
         machine.must_have_rows()
-        machine.wake_all()
+        machine.runner.wake_all()
         options = {name: arguments[name] for name in CALLS["browse"].takes if name != "table"}
         shapes = self._replica.recorder.shapes()
         if wanted == timers.VIEW:
@@ -236,7 +236,7 @@ class Administration:
                 "no-such-table", f"there is no table {wanted!r:.200}; call cluster.tables() to list the tables"
             )
         columns = [column for column, _ in shape.columns]
-        return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.revision}
+        return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.state.revision}
 
     async def use_token(self, number: str, expires_s: int, peer_id: str, uses: int, may_vote: bool) -> bool:
         """Record that ``peer_id`` uses a join token. Return False if the token is used up or revoked.
@@ -257,7 +257,7 @@ class Administration:
 
     async def _revoke_api_token(self, arguments: dict[str, Any]) -> Any:
         must_lead(self._replica)
-        if (level := self._replica.machine.level) < levels.REVOKES_TOKENS:
+        if (level := self._replica.machine.state.level) < levels.REVOKES_TOKENS:
             raise InvalidCommand(
                 f"revoking an API token needs cluster level {levels.REVOKES_TOKENS}, but this cluster is at level "
                 f"{level}; nothing changed. Upgrade all members first, or rotate the cluster key"
@@ -282,7 +282,7 @@ class Administration:
     async def _set_quota(self, arguments: dict[str, Any]) -> Any:
         must_lead(self._replica)
         machine = self._replica.machine
-        if machine.level < levels.HAS_QUOTA:
+        if machine.state.level < levels.HAS_QUOTA:
             why = report.held_back(self._replica) or "try again shortly"
             raise Refused(
                 "older-members",
@@ -305,18 +305,18 @@ class Administration:
         """Evict one batch of history, and return whether there may be more."""
         must_lead(self._replica)
         machine = self._replica.machine
-        if machine.level < levels.EVICTS_HISTORY:
+        if machine.state.level < levels.EVICTS_HISTORY:
             raise Refused(
                 "older-members", f"evicting history needs cluster level {levels.EVICTS_HISTORY}; nothing was done"
             )
-        planned, before = machine.plan_evictions(machine.tables.size_bytes(), 0), machine.evicted_records
+        planned, before = machine.plan_evictions(machine.tables.size_bytes(), 0), machine.counts.evicted_records
         if not planned:
             return False
         for command in planned:
             self._replica.propose_system(EvictHistory(command.fsm_name, 0, 0))
 
         def is_evicted() -> bool:
-            return machine.evicted_records > before or not machine.plan_evictions(1, 0)
+            return machine.counts.evicted_records > before or not machine.plan_evictions(1, 0)
 
         await wait_or_raise(self._replica, is_evicted, 10.0, "the eviction was proposed, and is not committed yet")
         return True
@@ -328,8 +328,8 @@ class Administration:
         if name not in system.manifest and name not in system.retired:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
         was = "retired" if name in system.retired else "suspended" if system.manifest[name].suspended else "running"
-        retries_timers = was == "running" and is_editable(name, self._replica.machine.level)
-        revision = self._replica.machine.revision
+        retries_timers = was == "running" and is_editable(name, self._replica.machine.state.level)
+        revision = self._replica.machine.state.revision
         self._replica.propose_system(RetryTimers(name) if retries_timers else Resume(name))
 
         def runs() -> bool:
@@ -386,7 +386,7 @@ class Administration:
         active = {fsm.fsm_name: fsm for fsm in machine.active_fsms()}
         if name not in active:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
-        if machine.level < levels.RETIRES_PLUGINS:
+        if machine.state.level < levels.RETIRES_PLUGINS:
             raise Refused(
                 "older-members", f"cannot retire {name} yet, so nothing was done: {report.held_back(self._replica)}"
             )

@@ -51,7 +51,7 @@ class Examination:
             "leader": None if leader is None else leader.peer_id,
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in of_health],
-            "level": replica.machine.level,
+            "level": replica.machine.state.level,
             "topics": report.topics(replica),
             "stop_reserved_s": self._reservations.remaining_s(),
             "backup_age_s": report.backup_age_s(replica),
@@ -59,7 +59,7 @@ class Examination:
             "incidents": self.incidents.recent(),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}
-                for (plugin, handler), calls in sorted(replica.machine.monitor.recently_slow().items())
+                for (plugin, handler), calls in sorted(replica.machine.runner.monitor.recently_slow().items())
             ],
             # Check the reason for the suspension, because a plugin is also suspended while it is missing, or when its
             # timers hold back the cluster's clock.

@@ -94,7 +94,7 @@ class Healing:
                 dissolved += result["dissolved"]
                 warnings += result.get("warnings", ())
                 self._replica.rivals.forget(rival.cluster_id)
-            if dissolved and hold_off_ns and self._replica.machine.level >= levels.PROLONGS_HOLD_OFF:
+            if dissolved and hold_off_ns and self._replica.machine.state.level >= levels.PROLONGS_HOLD_OFF:
                 await self._hold_off(hold_off_ns)  # a discarded cluster of 0.11.0 does not ask for it
             if hold_off_ns is not None and not (dissolved or contacts):
                 await self._shorten_hold_off(hold_off_ns)
@@ -132,31 +132,31 @@ class Healing:
                 f"{self._replica.cluster_id.hex()}; nothing was done",
             )
         number = max(number, self._newest_number() + 1)
-        raises_ids = self._replica.machine.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
+        raises_ids = self._replica.machine.state.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
         await self._decide(Keep(number, self._replica.cluster_id, floor, raises_ids))
-        if hold_off_ns and self._replica.machine.level >= levels.PROLONGS_HOLD_OFF:
+        if hold_off_ns and self._replica.machine.state.level >= levels.PROLONGS_HOLD_OFF:
             await self._hold_off(hold_off_ns)
         return {"number": number, "raised_ids": raises_ids, "hold_off_s": self._hold_off_left_s()}
 
     async def _hold_off(self, duration_ns: int) -> None:
         replica = self._replica
         until_ns = (
-            replica.machine.now_ns + duration_ns
+            replica.machine.state.now_ns + duration_ns
         )  # the caller has just committed an entry, so this time is recent
-        await self._commit(ProlongHoldOff(duration_ns), lambda: (replica.machine.hold_off_ends_ns or 0) >= until_ns)
+        await self._commit(ProlongHoldOff(duration_ns), lambda: (replica.machine.hold_off.ends_ns or 0) >= until_ns)
 
     async def _shorten_hold_off(self, duration_ns: int) -> None:
         machine = self._replica.machine
 
         def is_done() -> bool:
-            return (machine.hold_off_ends_ns or 0) <= machine.now_ns + duration_ns
+            return (machine.hold_off.ends_ns or 0) <= machine.state.now_ns + duration_ns
 
-        if machine.level < levels.PROLONGS_HOLD_OFF and not is_done():
+        if machine.state.level < levels.PROLONGS_HOLD_OFF and not is_done():
             raise Refused("level-too-low", f"{FIXED_HOLD_OFF}; nothing was done. Wait until the hold-off has ended")
         await self._commit(ShortenHoldOff(duration_ns), is_done)
 
     def _hold_off_left_s(self) -> int:
-        left_ns = (self._replica.machine.hold_off_ends_ns or 0) - self._replica.now_of_reads_ns(0)
+        left_ns = (self._replica.machine.hold_off.ends_ns or 0) - self._replica.now_of_reads_ns(0)
         return max(0, math.ceil(left_ns / SECOND_NS))
 
     def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
@@ -211,7 +211,7 @@ class Healing:
         Return the seconds that are left of the kept cluster's hold-off, and warnings for the operator.
         """
         machine = self._replica.machine
-        floor = choose_floor(machine.revision, self._replica.clock.wall_ns(), machine.wall_ns)
+        floor = choose_floor(machine.state.revision, self._replica.clock.wall_ns(), machine.state.wall_ns)
         # Sessions that hold nothing count too, because they can take a hold until this cluster has dissolved.
         needed_ns = max((session.ttl_ns + DISSOLVING_NS for session in machine.sessions), default=0)
         request = {
@@ -224,7 +224,7 @@ class Healing:
         kept = await self._ask(contacts, "keep", request)
         number = kept["number"]
         await self._decide(Keep(number, keep, 0))
-        await self._commit(Dissolve(keep, contacts, number), lambda: machine.ending is not None)
+        await self._commit(Dissolve(keep, contacts, number), lambda: machine.state.ending is not None)
         warnings = [] if keep_ids or kept.get("raised_ids") else [IDS_MAY_REPEAT]
         left_s = kept.get("hold_off_s", 0)
         if hold_off_ns and not left_s:
@@ -255,7 +255,7 @@ class Healing:
         replica = self._replica
         with trio.move_on_after(COMMIT_TIMEOUT_S):
             while not is_done():
-                if replica.machine.ending is not None:
+                if replica.machine.state.ending is not None:
                     raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
                 replica.propose_system(command)
                 await wait_until(replica, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal

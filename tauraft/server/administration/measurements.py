@@ -32,7 +32,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "learners": len(membership.learners),
         "failures_tolerated": report.failures_tolerated(replica),
         "sessions": len(machine.sessions),
-        "request_ids": len(machine.requests.records),
+        "request_ids": len(machine.state.requests.records),
         "is_suspended": not accepts,
         "entries_behind": newest - machine.applied_index,
         "warnings": len(report.warnings(replica)),
@@ -46,7 +46,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "term": raft.term,
         "commit_index": raft.commit,
         "applied_index": machine.applied_index,
-        "revision": machine.revision,
+        "revision": machine.state.revision,
         "leader_changes_total": replica.leader_changes,
         "proposals_failed_total": proposer.queue.lost,
     }.items():
@@ -73,11 +73,11 @@ def measurements(replica: Replica) -> Iterator[Sample]:
             taken_ns = replica.leadership.round_trips_ns.get(member.peer_id)
             if taken_ns is not None:
                 yield Sample("tauraft_peer_round_trip_seconds", "gauge", taken_ns / 1e9, whose)
-    for (plugin, handler), calls in sorted(machine.monitor.slow.items()):
+    for (plugin, handler), calls in sorted(machine.runner.monitor.slow.items()):
         which = (("handler", handler), *labels, ("plugin", plugin))
         yield Sample("tauraft_slow_handler_calls_total", "counter", float(calls.count), which)
         yield Sample("tauraft_slow_handler_longest_seconds", "gauge", calls.longest_ns / 1e9, which)
-    for sample in machine.measurements(replica.now_of_reads_ns(0)):
+    for sample in machine.runner.measurements(replica.now_of_reads_ns(0)):
         yield Sample(sample.name, sample.kind, sample.value, tuple(sorted(sample.labels + labels)))
 
 
@@ -87,7 +87,7 @@ def _of_timers(replica: Replica, labels: tuple[tuple[str, str], ...]) -> Iterato
     for plugin in machine.system.manifest:
         if plugin != SYSTEM and not is_bundled(plugin):
             whose = (*labels, ("plugin", plugin))
-            yield Sample("tauraft_timers", "gauge", float(machine.timers.count_of(plugin)), whose)
+            yield Sample("tauraft_timers", "gauge", float(machine.state.timers.count_of(plugin)), whose)
             yield Sample("tauraft_timers_failed", "gauge", float(kept[plugin]), whose)
 
 

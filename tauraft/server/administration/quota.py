@@ -95,7 +95,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     }.items():
         if value is not None:
             yield Sample(f"tauraft_quota_{name}_bytes", "gauge", float(value), labels)
-    yield Sample("tauraft_quota_refusals_total", "counter", float(machine.quota_refusals), labels)
+    yield Sample("tauraft_quota_refusals_total", "counter", float(machine.counts.quota_refusals), labels)
     by_plugin = Counter[str]()
     for table in _tables_and_indexes(replica):
         by_plugin[table.owner] += table.size_bytes

@@ -63,13 +63,13 @@ def status(replica: Replica) -> dict[str, Any]:
         "members": members(replica),
         "commit_index": raft.commit,
         "applied_index": replica.machine.applied_index,
-        "revision": replica.machine.revision,
+        "revision": replica.machine.state.revision,
         "holder_pid": os.getpid(),
         "hosts": len({row.machine_id for row in voters if row is not None}),
         "disks": len({(row.machine_id, row.disk) for row in voters if row is not None}),
         "warnings": warnings(replica),
         "plugins": {fsm.fsm_name: fsm.version for fsm in replica.machine.active_fsms()},
-        "level": replica.machine.level,
+        "level": replica.machine.state.level,
         "used_bytes": replica.machine.tables.size_bytes(),
         "quota_bytes": quota.quota_bytes(replica),
         "failures_tolerated": failures_tolerated(replica),
@@ -225,7 +225,7 @@ def warnings(replica: Replica) -> list[str]:
         for name, row in replica.machine.system.manifest.items()
         if row.suspended
     ]
-    said += replica.machine.warnings
+    said += replica.machine.diagnostics.warnings
     said += replica.machine.code_warnings()
     said += _of_kept_timers(replica)
     said.append(_of_hold_off(replica))
@@ -296,7 +296,7 @@ def _way_out(name: str, reason: str) -> str:
 
 
 def _of_hold_off(replica: Replica) -> str:
-    ends_ns = replica.machine.hold_off_ends_ns
+    ends_ns = replica.machine.hold_off.ends_ns
     if ends_ns is None:
         return ""
     left_s = math.ceil((ends_ns - replica.now_of_reads_ns(0)) / SECOND_NS)
@@ -339,13 +339,13 @@ def held_back(replica: Replica) -> str:
     """
     machine = replica.machine
     newest = machine.registry.newest_level
-    if newest <= machine.level:
+    if newest <= machine.state.level:
         return ""
     behind = [name_of(replica, member) for member in replica.upgrades.offers.members_below(newest)]
     if not behind:
         return ""
     return (
-        f"the cluster stays at level {machine.level}, and not {newest}, because of {', '.join(behind)}: each "
+        f"the cluster stays at level {machine.state.level}, and not {newest}, because of {', '.join(behind)}: each "
         "runs an earlier tauraft version, has max_level set or has not announced itself; until the level rises, any "
         "member can be rolled back to the previous release"
     )
@@ -370,7 +370,7 @@ def _of_upgrades(replica: Replica) -> list[str]:
     """Describe each upgrade of a plugin that is unfinished, and say whether it has passed the point of no return."""
     machine, system = replica.machine, replica.machine.system
     early = _pending_upgrades(replica) + [_of_trial(replica, name, trial) for name, trial in system.trials.items()]
-    way_back = f". {CAN_ROLL_BACK}" if machine.level >= levels.ROLLS_BACK else ""
+    way_back = f". {CAN_ROLL_BACK}" if machine.state.level >= levels.ROLLS_BACK else ""
     said = [text + way_back for text in early if text] + list(_late_holds(replica).values())
     return said + [
         _of_migration(replica, name, machine.conversion.progress(row)) for name, row in system.migrations.items()

@@ -55,6 +55,6 @@ async def repeat(replica: Replica, name: str) -> None:
     def has_begun() -> bool:
         return name not in machine.system.trials or machine.system.trials[name].number != trial.number
 
-    await wait_or_raise(replica, lambda: machine.paused != name, COMMIT_TIMEOUT_S, f"{name} is still catching up")
+    await wait_or_raise(replica, lambda: machine.state.paused != name, COMMIT_TIMEOUT_S, f"{name} is still catching up")
     replica.propose_system(replica.upgrades.retrial(name, trial))
     await wait_or_raise(replica, has_begun, COMMIT_TIMEOUT_S, f"the new trial of {name} is not committed yet")

@@ -65,7 +65,7 @@ async def wait_until(replica: Replica, is_done: Callable[[], bool], timeout_s: f
 
 async def wait_for_timers(replica: Replica, plugins: Iterable[str], timeout_s: float) -> None:
     """Wait until the overdue timers of ``plugins`` have fired, so that their rows show nothing overdue (SAFETY 123)."""
-    data_ns = replica.machine.data_ns
+    data_ns = replica.machine.state.data_ns
     behind = [name for name in plugins if replica.has_overdue_data(name, data_ns)]
 
     def is_done() -> bool:

@@ -86,5 +86,5 @@ def troubles_of_state(machine: Machine) -> Trouble:
         Trouble.RESULTS_DIFFER.when(machine.receipts.difference)
         | Trouble.STAGED_ROWS_MISSING.when(machine.conversion.lacks_rows)
         | Trouble.WITHIN_ENTRY.when(machine.may_be_within_entry)
-        | Trouble.DISSOLVED.when(machine.ending)
+        | Trouble.DISSOLVED.when(machine.state.ending)
     )

@@ -69,8 +69,8 @@ def open_replica(
     """
     recovered = store.open()
     machine = Machine(parts.registry)
-    machine.on_plugin_error = PluginErrors().tell
-    machine.on_refused_timer = RefusedTimers().log
+    machine.diagnostics.on_plugin_error = PluginErrors().tell
+    machine.diagnostics.on_refused_timer = RefusedTimers().log
     founding = SnapshotMeta(0, 0, Membership(voters=frozenset(record.founders)))
     machine.membership = founding.membership
     snapshot = snapshots.restore_newest(machine, recovered.first_index - 1) or founding
@@ -105,7 +105,7 @@ def open_replica(
             hard_state = HardState(snapshot.term)
         store.reset_at(snapshot, hard_state)
     log = StoredLog(store, snapshot)
-    has_old_log = machine.receipts.third_party and machine.level < levels.LOGS_EFFECTS
+    has_old_log = machine.receipts.third_party and machine.state.level < levels.LOGS_EFFECTS
     if has_old_log and snapshot.membership.all_members() == {record.me}:
         log.hidden_through = snapshot.index  # up to 0.11.0, a sole member accepted edits at a snapshot (SAFETY 100)
     config = RaftConfig(

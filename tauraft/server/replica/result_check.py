@@ -48,14 +48,14 @@ class ResultCheck:
         self.is_from_replay = False  # whether the current difference was found in the replay
         self.wanted: tuple[int, Index] | None = None  # a term, and an index that its leader's snapshot must include
         self._raft, self._machine, self._receipts = raft, machine, machine.receipts
-        self._unopened, self._generation = UnopenedSessions(machine.revision), machine.generation
+        self._unopened, self._generation = UnopenedSessions(machine.state.revision), machine.generation
         self._last: tuple[frozenset[str], int] = frozenset(), 0  # the suspects and the time of the last difference
         self._suspensions: list[Suspend] = []
         self._all_reached_ns: int | None = None
         start = raft.log.applied
         if store.last_index > start and not all(is_bundled(name) for name, *_ in machine.registry.supported()):
             self.replay_end = store.last_index
-            if machine.level < levels.LOGS_EFFECTS:
+            if machine.state.level < levels.LOGS_EFFECTS:
                 self._receipts.expect(receipts_in(entries_after(store, start)), start)
 
     @property
@@ -72,7 +72,7 @@ class ResultCheck:
         """Look for evidence in the entry that was just applied. Call this while ``replay_end`` is set."""
         machine, receipts = self._machine, self._receipts
         if machine.generation == self._generation and receipts.difference is None:
-            is_unopened = machine.level < levels.LOGS_EFFECTS and bool(self._unopened.find(outcomes, events))
+            is_unopened = machine.state.level < levels.LOGS_EFFECTS and bool(self._unopened.find(outcomes, events))
             self.has_met_unopened |= is_unopened
             self.check_saved()
             # The first run may have dropped these commands too, so better evidence takes precedence.
@@ -120,7 +120,7 @@ class ResultCheck:
             "those entries first ran"
         )
         suspects = " or ".join(self._suspects(difference))
-        if self._machine.level < levels.LOGS_EFFECTS:
+        if self._machine.state.level < levels.LOGS_EFFECTS:
             return (
                 f"{found}. They are from before cluster level {levels.LOGS_EFFECTS}, so they run the installed handlers, "
                 f"and a handler of {suspects} was edited or is not deterministic"
@@ -144,7 +144,7 @@ class ResultCheck:
 
     def refusal(self, difference: Difference) -> PluginMissing:
         """Return the error for a replica that has found ``difference``, and cannot fetch another member's state."""
-        is_old = self._machine.level < levels.LOGS_EFFECTS
+        is_old = self._machine.state.level < levels.LOGS_EFFECTS
         when = f"`tauraft status` says that {'plugins may be edited' if is_old else 'no old code is needed any more'}"
         lines = [
             f"{self.describe(difference)}. No other member has supplied the right state, so this node does not serve; "

@@ -92,17 +92,17 @@ class Backlog:
         self.budget_bytes: Callable[[], int | None] = lambda: None
         log = machine.change_log
         # The totals after the previous entry.
-        self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes, log.end
-        self._generation, self._level = machine.generation, machine.level
+        self._counted = machine.counts.applied_bytes, log.total_bytes, log.replaced_bytes, log.end
+        self._generation, self._level = machine.generation, machine.state.level
         self._shapes: dict[str, tuple[Table[Any, Any], TableShape]] = {}
-        machine.on_changes.append(self._record)
+        machine.listeners.on_changes.append(self._record)
 
     def close(self) -> None:
-        self._machine.on_changes.remove(self._record)
+        self._machine.listeners.on_changes.remove(self._record)
 
     def position(self) -> HistoryEnd:
         machine = self._machine
-        return HistoryEnd(machine.revision, machine.applied_index, machine.present_ns // 1_000)
+        return HistoryEnd(machine.state.revision, machine.applied_index, machine.state.present_ns // 1_000)
 
     def tables(self) -> dict[str, tuple[Table[Any, Any], TableShape]]:
         """Return each plugin table with its SQL description, by name, except for hidden and undeclared ones."""
@@ -122,7 +122,7 @@ class Backlog:
         if not self.is_recording:
             log = self._machine.change_log
             frames = log.frames(log.first, max(0, (log.end if end is None else end) - log.first))
-            self.is_recording, self._generation, self._level = True, self._machine.generation, self._machine.level
+            self.is_recording, self._generation, self._level = True, self._machine.generation, self._machine.state.level
             self._open = (
                 Batch(HistoryEnd(log.base, 0), frames=list(frames)) if self._history_bytes else Batch(self.position())
             )
@@ -130,7 +130,7 @@ class Backlog:
     def close_batch(self) -> None:
         """Add a batch that reaches the machine's present position, if its state can be trusted."""
         machine = self._machine
-        if machine.is_discarded or machine.receipts.difference is not None:
+        if machine.state.is_discarded or machine.receipts.difference is not None:
             self.close_early()
         else:
             self._note_snapshot()
@@ -140,7 +140,7 @@ class Backlog:
         """Queue the row changes of one log entry."""
         machine, log = self._machine, self._machine.change_log
         applied_bytes, total_bytes, replaced_bytes, log_end = self._counted
-        self._counted = machine.applied_bytes, log.total_bytes, log.replaced_bytes, log.end
+        self._counted = machine.counts.applied_bytes, log.total_bytes, log.replaced_bytes, log.end
         upgraded = machine.activation.reshaped
         if upgraded and self._history_bytes:
             self.start_recording(log_end)  # later, the types of the older rows would be unknown
@@ -148,9 +148,9 @@ class Backlog:
             return
         if machine.generation != self._generation:
             self._note_snapshot()
-        if machine.level != self._level:
+        if machine.state.level != self._level:
             self.close_early()
-            self._level = machine.level
+            self._level = machine.state.level
         # The change log measures only the plugins' rows. For the system's rows, such as timers, the size of the entry
         # itself serves as an estimate.
         old_bytes = log.replaced_bytes - replaced_bytes
@@ -169,7 +169,7 @@ class Backlog:
             shared_bytes = min(_shared_bytes(frames), old_bytes)
             new_bytes, old_bytes = new_bytes - shared_bytes, old_bytes - shared_bytes
             batch.shared_bytes += 2 * shared_bytes
-        batch.new_bytes += max(machine.applied_bytes - applied_bytes, new_bytes)
+        batch.new_bytes += max(machine.counts.applied_bytes - applied_bytes, new_bytes)
         batch.old_bytes += old_bytes
         if batch.changes >= BATCH_CHANGES or batch.new_bytes + batch.old_bytes + batch.shared_bytes >= BATCH_BYTES:
             self._close(self.position())
@@ -209,14 +209,16 @@ class Backlog:
         self._leave_gap(reason)
 
     def _leave_gap(self, reason: str) -> None:
-        _log.warning("this member's history has a gap before revision %d, because %s", self._machine.revision, reason)
+        _log.warning(
+            "this member's history has a gap before revision %d, because %s", self._machine.state.revision, reason
+        )
         self._open = Batch(self.position())
         self._on_due()
 
     def _note_snapshot(self) -> None:
         machine = self._machine
         if machine.generation != self._generation:
-            self._generation, self._level = machine.generation, machine.level
+            self._generation, self._level = machine.generation, machine.state.level
             self._open = Batch(HistoryEnd(machine.change_log.restarted_at, 0))
 
     def close_early(self) -> None:

@@ -83,7 +83,7 @@ class Recorder:
         self._has_stopped = False  # whether ``run`` has ended
         self.gap_found = trio.Event()  # set when a gap may have appeared; its waiter replaces it
         self.is_copying = False  # whether other members are filling a gap at this moment, or are about to
-        machine.before_replacement.append(self._expect_gap)
+        machine.listeners.before_replacement.append(self._expect_gap)
 
     @property
     def needs_replay(self) -> bool:
@@ -178,7 +178,7 @@ class Recorder:
             self.gap_found.set()
 
     def close(self) -> None:
-        self._machine.before_replacement.remove(self._expect_gap)
+        self._machine.listeners.before_replacement.remove(self._expect_gap)
         self.backlog.close()
         self._writer.close()
 
@@ -186,7 +186,7 @@ class Recorder:
 
     async def reach(self) -> Reach:
         if not self._budget_bytes:
-            return Reach([(self._machine.revision, self._machine.revision)])
+            return Reach([(self._machine.state.revision, self._machine.state.revision)])
         self.backlog.start_recording()
         return await self.with_writer(HistoryWriter.reach)
 
@@ -235,7 +235,7 @@ class Recorder:
         mirror = self._writer.mirror
         async with self._preparing:
             async with self._lock:
-                self._machine.wake_all()  # empty tables have views too
+                self._machine.runner.wake_all()  # empty tables have views too
                 self.backlog.start_recording()
                 views = self.shapes(), self._short_names()
                 if mirror.database is not None and not (mirror.is_loaded and mirror.database.is_alive):
@@ -276,7 +276,7 @@ class Recorder:
         try:
             async with self._lock:
                 machine.must_have_rows()
-                machine.wake_all()
+                machine.runner.wake_all()
                 generation, stand, view = machine.generation, self.backlog.position(), machine.tables.freeze()
                 shapes, short_names = self.shapes(), self._short_names()
                 tables = self.backlog.tables().items()
@@ -343,7 +343,7 @@ class Recorder:
             view.close()
 
     def _must_be_at(self, generation: int) -> None:
-        if self._machine.generation != generation or self._machine.is_discarded:
+        if self._machine.generation != generation or self._machine.state.is_discarded:
             raise _replaced()
 
 

@@ -52,8 +52,12 @@ class TimerDescriber:
     """Converts deadlines to dates, by the clocks of the moment at which it was created."""
 
     def __init__(self, machine: Machine) -> None:
-        self._system, wall_ns = machine.system, machine.present_ns
-        self._to_wall_ns = {"cluster": wall_ns - machine.now_ns, "data": wall_ns - machine.data_ns, "wall": 0}
+        self._system, wall_ns = machine.system, machine.state.present_ns
+        self._to_wall_ns = {
+            "cluster": wall_ns - machine.state.now_ns,
+            "data": wall_ns - machine.state.data_ns,
+            "wall": 0,
+        }
 
     def of_place(self, place: Any) -> PendingTimer:
         """Describe a row of the table ``timer_places``."""

@@ -6,12 +6,9 @@ the timer therefore does not fire again at once (SAFETY 21). ``scheduler`` runs 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.effects.allowance import Allowance
@@ -20,6 +17,7 @@ from tauraft.server.state_machine.lanes import DueTimer
 from tauraft.server.state_machine.replay.receipts import Receipts
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.scheduler import Scheduler
+from tauraft.server.state_machine.system_commands import SystemCommands
 from tauraft.server.state_machine.tables import Pass, PostponedCommand, TimerRow
 from tauraft.server.state_machine.timers import GAP_NS, MAX_FIRED_PER_ENTRY
 from tauraft.util.names import SYSTEM, is_bundled
@@ -30,32 +28,23 @@ LONG_GAP_NS: Final = 60 * SECOND_NS
 
 
 class Firing:
-    """Fires timers. ``is_recording`` says whether the leader is preparing an entry, and may have to undo it."""
+    """Decides which due timers an entry fires, and when the commands that waited for them run."""
 
     def __init__(
-        self,
-        runner: Runner,
-        scheduler: Scheduler,
-        receipts: Receipts,
-        run_of_system: Callable[[Message[Any]], object],
-        is_recording: Callable[[], bool],
+        self, runner: Runner, scheduler: Scheduler, receipts: Receipts, system_commands: SystemCommands
     ) -> None:
         self._runner, self._scheduler, self._receipts = runner, scheduler, receipts
-        self._run_of_system, self._is_recording = run_of_system, is_recording
-        self._system, self._tables, self._timers, self._lanes = (
-            runner.system,
-            runner.tables,
-            runner.timers,
-            runner.lanes,
-        )
+        self._system_commands = system_commands
+        state = self._state = runner.state
+        self._system, self._tables, self._timers, self._lanes = state.system, state.tables, state.timers, state.lanes
 
     def fire(self, portion: int, elapsed_ns: int, has_receipt: bool, allowance: Allowance | None) -> None:
         """Fire the shared timers, and up to ``portion`` of each lane. The last entry was ``elapsed_ns`` earlier."""
-        runner = self._runner
+        runner, state = self._runner, self._state
         self._fire_shared(has_receipt, allowance)
-        if runner.level < levels.HAS_LANES:
+        if state.level < levels.HAS_LANES:
             return
-        names = self._lanes.behind(runner.wall_ns, runner.data_ns)
+        names = self._lanes.behind(state.wall_ns, state.data_ns)
         for name in names:
             if name in self._system.passes.rows:
                 if elapsed_ns > (GAP_NS if is_bundled(name) else LONG_GAP_NS):
@@ -75,22 +64,16 @@ class Firing:
             if self._runner.checks_deadlines(name):
                 self._run_lane(name, count, None, runs_commands=False)
 
-    def set_wall_back(self, wall_ns: int) -> None:
-        """Correct the timers and the passes after the wall clock was set back. Call this in an open scope."""
-        self._timers.wall_was_set_back(wall_ns)
-        for name, current in list(self._system.passes.items()):
-            self._system.passes[name] = replace(current, wall_ns=min(current.wall_ns, wall_ns))
-
     def _fire_shared(self, has_receipt: bool, allowance: Allowance | None) -> None:
         runner, tables = self._runner, self._tables
-        is_plain = partial(is_plain_timer, runner.sessions, runner.now_ns)
+        is_plain = partial(is_plain_timer, runner.state.sessions, runner.state.now_ns)
         may_fire = is_plain if runner.monitor.is_in_plain_entry else None
         for _ in range(MAX_FIRED_PER_ENTRY):
             if allowance is not None and may_fire is None and not allowance.may_fire():
                 may_fire = is_plain
             tables.begin()
             tables.writer = SYSTEM
-            found = self._timers.take_due(runner.now_ns, runner.wall_ns, may_fire)
+            found = self._timers.take_due(runner.state.now_ns, runner.state.wall_ns, may_fire)
             tables.commit()
             if found is None:
                 break
@@ -100,7 +83,7 @@ class Firing:
             if has_receipt:
                 self._receipts.begin_timer(timer.fsm, timer.key)
             self._run(timer)
-        if allowance is not None and may_fire is not None and self._timers.is_shared_due(runner.now_ns):
+        if allowance is not None and may_fire is not None and self._timers.is_shared_due(runner.state.now_ns):
             allowance.leave_timers()
 
     def _run_lane(self, name: str, portion: int, allowance: Allowance | None, *, runs_commands: bool = True) -> None:
@@ -110,7 +93,7 @@ class Firing:
         while current is not None:
             lanes.running = name, current
             if (due := lanes.first(name, current.wall_ns, current.data_ns)) is not None:
-                is_plain = is_plain_timer(runner.sessions, runner.now_ns, due.row)
+                is_plain = is_plain_timer(runner.state.sessions, runner.state.now_ns, due.row)
                 if portion <= 0 or not (is_plain or self._may_run_any_code(due.row.payload, allowance)):
                     break
                 if not self._fire(due):
@@ -122,7 +105,9 @@ class Firing:
                 runner.in_own_scope(partial(self._system.waiting_commands.pop, waiting[0]))
                 self._scheduler.run_postponed_command(waiting[1])
             else:
-                is_behind = waiting is not None or lanes.first(name, runner.wall_ns, runner.data_ns) is not None
+                is_behind = (
+                    waiting is not None or lanes.first(name, runner.state.wall_ns, runner.state.data_ns) is not None
+                )
                 current = self._new_pass(name) if is_behind else None
                 continue
             portion -= 1
@@ -155,10 +140,10 @@ class Firing:
         return next(self._system.waiting_commands.under(name), None)
 
     def _new_pass(self, name: str) -> Pass:
-        runner = self._runner
-        first = self._lanes.first(name, runner.wall_ns, runner.data_ns)
-        follows_gap = first is not None and runner.wall_ns - first.wall_ns > GAP_NS
-        return Pass(runner.wall_ns, runner.data_ns, runner.revision, follows_gap)
+        state = self._state
+        first = self._lanes.first(name, state.wall_ns, state.data_ns)
+        follows_gap = first is not None and state.wall_ns - first.wall_ns > GAP_NS
+        return Pass(state.wall_ns, state.data_ns, state.revision, follows_gap)
 
     def _store(self, name: str, current: Pass | None) -> None:
         passes = self._system.passes
@@ -172,9 +157,9 @@ class Firing:
         if (
             message is not None
             and message.fsm == SYSTEM
-            and not (type(message) in STRUCTURAL and self._is_recording())  # only a faulty plugin sets such a timer
+            and not (type(message) in STRUCTURAL and self._state.recordings)  # only a faulty plugin sets such a timer
             and runner.why_suspended(timer.fsm) is None
         ):
-            self._run_of_system(message)
+            self._system_commands.run(message)
         else:
             self._scheduler.run_timer(timer, message)

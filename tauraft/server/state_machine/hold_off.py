@@ -36,12 +36,13 @@ class HoldOff:
 
     def __init__(self, runner: Runner, postponed: PostponedWork) -> None:
         self._runner = runner
+        self._state = runner.state
         self._postponed = postponed
         self._registry = runner.registry
-        self._tables = runner.tables
-        self._sessions = runner.sessions
-        self._system = runner.system
-        self._timers = runner.timers
+        self._tables = runner.state.tables
+        self._sessions = runner.state.sessions
+        self._system = runner.state.system
+        self._timers = runner.state.timers
 
     @property
     def ends_ns(self) -> int | None:
@@ -51,38 +52,38 @@ class HoldOff:
 
     def needed_ns(self) -> int:
         """Return the default hold-off for a new cluster that begins from this state, before its sessions are ended."""
-        left_ns = (self.ends_ns or 0) - self._runner.now_ns
+        left_ns = (self.ends_ns or 0) - self._state.now_ns
         return max(MIN_DEFAULT_NS, left_ns, *(session.ttl_ns for session in self._sessions))
 
     def begin(self, duration_ns: int) -> None:
         """Grant no hold for ``duration_ns``, in place of any earlier hold-off."""
         self._runner.in_own_scope(partial(self._timers.cancel, *HOLD_OFF))
         if duration_ns:
-            ends_ns, payload = self._runner.now_ns + duration_ns, self._registry.encode(Tick())
+            ends_ns, payload = self._state.now_ns + duration_ns, self._registry.encode(Tick())
             self._runner.in_own_scope(partial(self._timers.schedule, *HOLD_OFF, ends_ns, payload))
 
     def prolong(self, duration_ns: int) -> None:
         """Grant no hold for at least ``duration_ns``. A deferred command that is due earlier is then deferred again."""
-        if self._runner.now_ns + duration_ns > (self.ends_ns or 0):
+        if self._state.now_ns + duration_ns > (self.ends_ns or 0):
             self.begin(duration_ns)
 
     def shorten(self, duration_ns: int) -> None:
         """Grant holds again after at most ``duration_ns``, beginning with the deferred commands."""
-        until_ns = self._runner.now_ns + duration_ns
+        until_ns = self._state.now_ns + duration_ns
         if until_ns < (self.ends_ns or 0):
             self.begin(duration_ns)
             self._runner.in_own_scope(partial(self._postponed.move_deferred, self.ends_ns or until_ns))
 
     def run_or_defer(self, payload: bytes, message: Message[Any], session_id: int, sequence: int) -> Result:
         """Run a command during the hold-off. If it takes a hold, roll it back and defer it."""
-        runner = self._runner
+        runner, state = self._runner, self._state
         # A session from before the hold-off must be able to renew and release its holds, so only tokens count for it.
         exempt = [name for name in _plugins_of(message) if self._already_holds(name, session_id)]
-        first, journal_start, mark = runner.revision + 1, len(self._tables.journal), runner.begin()
+        first, journal_start, mark = state.revision + 1, len(self._tables.journal), runner.begin()
         result = runner.run_command(message, session_id, sequence)
         revision = runner.context.revision
         written = {table.owner for table in self._tables.journal[journal_start::3]}
-        fsms = [fsm for name, fsm in runner.fsms.items() if name in written]
+        fsms = [fsm for name, fsm in state.fsms.items() if name in written]
         if result[0] is None:
             must_wait = any(map(has_holds, fsms))
         else:
@@ -92,7 +93,7 @@ class HoldOff:
             self._tables.commit()
             return result
         runner.undo(mark)
-        runner.revision = runner.context.revision = first
+        state.revision = runner.context.revision = first
         return self._postponed.defer(payload, session_id, sequence, self._system.timer_places[HOLD_OFF].deadline_ns)
 
     def has_issued_token(self, first: int) -> bool:
@@ -101,17 +102,17 @@ class HoldOff:
         A command that serves a caller who has been waiting since before the hold-off does not count. Otherwise releasing a
         lock or putting an item into a queue would time out.
         """
-        runner = self._runner
-        if runner.level >= levels.PROLONGS_HOLD_OFF and any(
+        runner, state = self._runner, self._state
+        if state.level >= levels.PROLONGS_HOLD_OFF and any(
             kind is AnswerKind.VALUE and (fsm := runner.wake(waiting.fsm)) is not None and has_holds(fsm)
             for _, waiting, kind, _ in runner.effects
         ):
             return False
-        return any(map(runner.is_held, range(first, runner.revision + 1)))
+        return any(map(runner.is_held, range(first, state.revision + 1)))
 
     def _already_holds(self, name: str, session_id: int) -> bool:
-        runner = self._runner
-        if runner.level < levels.PROLONGS_HOLD_OFF or name == runner.paused or (fsm := runner.wake(name)) is None:
+        runner, state = self._runner, self._state
+        if state.level < levels.PROLONGS_HOLD_OFF or name == state.paused or (fsm := runner.wake(name)) is None:
             return False
         found = runner.attempt(runner.would_release, [fsm], session_id)
         if isinstance(found, Raised):

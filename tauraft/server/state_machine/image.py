@@ -116,8 +116,8 @@ class MachineView:
         active += [[name, row.version, row.digest, row.package] for name, row in migrations if row.postponed is None]
         digest = machine.tables.digest().to_bytes(16, "big")
         self.extra: bytes = msgpack.packb(
-            [SNAPSHOT_FORMAT, machine.revision, machine.now_ns, machine.wall_ns, machine.timers.order,
-             machine.user_commands, digest, active]
+            [SNAPSHOT_FORMAT, machine.state.revision, machine.state.now_ns, machine.state.wall_ns, machine.state.timers.order,
+             machine.state.user_commands, digest, active]
         )  # fmt: skip
         self.digest = digest
         self._encoders = {
@@ -125,7 +125,7 @@ class MachineView:
         }
         self._tables = machine.tables.freeze()
         self._sessions = machine.sessions.freeze()
-        self._requests = list(machine.requests.records.values())  # records are immutable
+        self._requests = list(machine.state.requests.records.values())  # records are immutable
 
     def parts(self, max_rows: int) -> Iterator[list[tuple[str, Any, Any]]]:
         """Yield the state in batches of at most ``max_rows`` rows. Call this on the engine's loop.

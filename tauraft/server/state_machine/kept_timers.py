@@ -47,7 +47,8 @@ class KeptTimers:
     """Its results depend on this process's code, so only a leader that prepares an entry may change the state with it."""
 
     def __init__(self, runner: Runner, notifications: Notifications) -> None:
-        self._runner, self._system, self._notifications = runner, runner.system, notifications
+        self._runner, self._system, self._notifications = runner, runner.state.system, notifications
+        self._state = runner.state
         self._logged: set[tuple[str, str]] = set()  # the commands for which a kept timer has been logged
 
     def __iter__(self) -> Iterator[TimerRow]:
@@ -61,7 +62,7 @@ class KeptTimers:
 
     def keep_if_unreadable(self, timer: TimerRow) -> bool:
         """Keep a timer that has just become due if it needs other code, and return whether it does."""
-        if not is_editable(timer.fsm, self._runner.level) or not self._needs_other_code(timer.payload):
+        if not is_editable(timer.fsm, self._state.level) or not self._needs_other_code(timer.payload):
             return False
         self._schedule(timer, KEPT_NS)
         if (command := names_of(timer.payload)) not in self._logged:
@@ -84,7 +85,7 @@ class KeptTimers:
 
     def is_outdated(self, timer: TimerRow) -> bool:
         """Return whether a timer failed on a missing row that exists now, and no operator has asked to fire it anyway."""
-        if (missed := timer.missed) is None or (table := self._runner.tables.find(missed.table)) is None:
+        if (missed := timer.missed) is None or (table := self._state.tables.find(missed.table)) is None:
             return False
         active = self._system.manifest.get(timer.fsm)
         if active is not None and active.resumed_at > missed.revision:
@@ -96,7 +97,7 @@ class KeptTimers:
 
     def keep_if_failed(self, timer: TimerRow, encoded_error: bytes) -> bool:
         """Keep a timer whose handler has raised, unless it has refused on purpose. Return whether it is kept."""
-        if not is_editable(timer.fsm, self._runner.level):
+        if not is_editable(timer.fsm, self._state.level):
             return False
         error = errors.decode(encoded_error)
         is_unreadable = needs_other_code(error)  # SAFETY 115
@@ -114,8 +115,8 @@ class KeptTimers:
 
     def _missing_row(self) -> MissingRow | None:
         """Return the row on whose absence the last timer has failed, unless that timer had deleted the row itself."""
-        runner = self._runner
-        if runner.missed_key is None or (table := runner.tables.find(runner.missed_key[0])) is None:
+        runner, state = self._runner, self._state
+        if runner.missed_key is None or (table := state.tables.find(runner.missed_key[0])) is None:
             return None
         try:
             (key,) = runner.missed_key[1]
@@ -124,7 +125,7 @@ class KeptTimers:
             return None  # no row can have this key
         if key in table.rows or len(encoded) > MAX_KEY_BYTES:
             return None
-        return MissingRow(table.name, encoded, runner.revision)
+        return MissingRow(table.name, encoded, state.revision)
 
     def _retriable(self) -> Iterator[TimerRow]:
         may_succeed = cache(self._may_succeed)
@@ -157,14 +158,14 @@ class KeptTimers:
         """Make the kept calls, and make the kept timers due that may succeed now, in their original order."""
         self._notifications.retry_missed()
         for timer in list(islice(self._retriable(), MAX_RETRIED)):
-            self._schedule(timer, self._runner.now_ns)
+            self._schedule(timer, self._state.now_ns)
 
     def _schedule(self, timer: TimerRow, at_ns: int) -> None:
-        runner = self._runner
-        runner.in_own_scope(partial(runner.timers.add, replace(timer, cluster_ns=0), at_ns))
+        runner, state = self._runner, self._state
+        runner.in_own_scope(partial(state.timers.add, replace(timer, cluster_ns=0), at_ns))
 
     def _needs_other_code(self, payload: bytes) -> bool:
-        runner = self._runner
+        runner, state = self._runner, self._state
         try:
             name, tag = names_of(payload)
         except ValueError:
@@ -173,8 +174,8 @@ class KeptTimers:
             message = runner.registry.decode(payload)
         except InvalidCommand:
             message = None
-        fsm, stored = runner.fsms.get(name), self._system.schemas.get(name)
+        fsm, stored = state.fsms.get(name), self._system.schemas.get(name)
         if message is None or (fsm is not None and tag not in fsm.tags):
             # An upgrade begins a new stored schema, so a command that the new version has dropped is not in it.
-            return is_editable(name, runner.level) and stored is not None and has_message(stored.schema, tag)
+            return is_editable(name, state.level) and stored is not None and has_message(stored.schema, tag)
         return any(self._needs_other_code(part) for field in message.encoded_parts for part in getattr(message, field))

@@ -23,24 +23,28 @@ BETWEEN_PORTIONS_NS: Final = 20_000_000
 
 def begin_moving_timers(runner: Runner) -> None:
     """Set the timer for the first portion. The entry that raises the level must not depend on third-party code."""
-    if len(runner.system.timer_places) > runner.timers.count_of(SYSTEM):
-        _continue(runner, MoveTimers(0, 0, runner.timers.order), runner.now_ns)
+    if len(runner.state.system.timer_places) > runner.state.timers.count_of(SYSTEM):
+        _continue(runner, MoveTimers(0, 0, runner.state.timers.order), runner.state.now_ns)
 
 
 def move_timers(runner: Runner, command: MoveTimers) -> None:
     """Move one portion, and set a timer for the next."""
-    found = list(islice(runner.system.timers.range((command.deadline_ns, command.order), (KEPT_NS, 0)), PORTION + 1))
+    found = list(
+        islice(runner.state.system.timers.range((command.deadline_ns, command.order), (KEPT_NS, 0)), PORTION + 1)
+    )
     for (deadline_ns, order), timer in found[:PORTION]:
         if order <= command.last_order and _is_for_data(runner, timer):
             cluster_ns = 0 if is_bundled(timer.fsm) else deadline_ns
             moved = timer.fsm, timer.key, deadline_ns, timer.payload
-            runner.in_own_scope(partial(runner.timers.schedule, *moved, "data", cluster_ns))
+            runner.in_own_scope(partial(runner.state.timers.schedule, *moved, "data", cluster_ns))
     if len(found) > PORTION:
-        _continue(runner, MoveTimers(*found[-1][0], command.last_order), runner.now_ns + BETWEEN_PORTIONS_NS)
+        _continue(runner, MoveTimers(*found[-1][0], command.last_order), runner.state.now_ns + BETWEEN_PORTIONS_NS)
 
 
 def _continue(runner: Runner, command: MoveTimers, at_ns: int) -> None:
-    runner.in_own_scope(partial(runner.timers.schedule, SYSTEM, "move-timers", at_ns, runner.registry.encode(command)))
+    runner.in_own_scope(
+        partial(runner.state.timers.schedule, SYSTEM, "move-timers", at_ns, runner.registry.encode(command))
+    )
 
 
 def _is_for_data(runner: Runner, timer: TimerRow) -> bool:

@@ -34,20 +34,21 @@ class Notifications:
 
     def __init__(self, runner: Runner, answers: Answers, postponed: PostponedWork) -> None:
         self._runner = runner
+        self._state = runner.state
         self._answers = answers
         self._postponed = postponed
-        self._tables = runner.tables
-        self._system = runner.system
+        self._tables = runner.state.tables
+        self._system = runner.state.system
         self._unreadable: set[MissedCall] = set()  # the queued calls that this process has failed to make
 
     def tell_ended(self, fsm: FSM, session_id: int) -> bool:
         """Call a plugin's ``@session_ended`` handlers. Return True if they have more to release in another call."""
-        runner = self._runner
-        if fsm.fsm_name == runner.paused:
-            row, successor = self._system.migrations[runner.paused], runner.successor
+        runner, state = self._runner, self._state
+        if fsm.fsm_name == state.paused:
+            row, successor = self._system.migrations[state.paused], state.successor
             will_handle = row.handles_ends if row.trial else successor and successor.new.session_ended_handlers()
             if fsm.session_ended_handlers() or will_handle:
-                is_harmless = runner.level >= levels.READS_PAST_ENDS and not runner.may_hold([fsm], session_id)
+                is_harmless = state.level >= levels.READS_PAST_ENDS and not runner.may_hold([fsm], session_id)
                 self._tables.writer = SYSTEM
                 self._postponed.add_call(PostponedCall(session_id, is_harmless=is_harmless))
             return False
@@ -58,15 +59,15 @@ class Notifications:
             )
             for handler in fsm.session_ended_handlers()
         ]
-        return runner.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
+        return state.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
 
     def tell_withdrawn(
         self, session_id: int, sequence: int, payload: bytes, revision: int, *, has_ended: bool = False
     ) -> None:
         """Call the ``@withdraws`` handler for ``payload``, which is an encoded command of a plugin."""
-        runner = self._runner
+        runner, state = self._runner, self._state
         owner = msgpack.unpackb(payload)[0]
-        if runner.paused and owner == runner.paused:
+        if state.paused and owner == state.paused:
             self._postponed.add_call(PostponedCall(session_id, sequence, payload, revision, has_ended))
             return
         call = MissedCall(owner, session_id, sequence, payload, revision)
@@ -81,7 +82,7 @@ class Notifications:
         handler = None if message is None else runner.withdraw_handler(message)
         if message is not None and handler is not None:
             ticket: Ticket[Any] = Ticket(session_id, sequence, revision)
-            fsm = runner.fsms[message.fsm]
+            fsm = state.fsms[message.fsm]
             caller, run = None if has_ended else session_id, runner.guarded(fsm, handler)
             self._guarded(message.fsm, caller, sequence, lambda: run(fsm, message, ticket, runner.context), call)
 
@@ -89,21 +90,21 @@ class Notifications:
         """Tell a plugin that ``sessions``, which it awaits, have been heard from (``roll_calls``)."""
         option = FsmOptions(type(fsm)).awaits_sessions
         assert option is not None
-        self._runner.revision += 1
+        self._state.revision += 1
         self._guarded(fsm.fsm_name, None, 0, partial(getattr(fsm, option[-1]), sessions, self._runner.context))
 
     def tell_level(self, before: int) -> None:
         """Call the methods that bundled plugins have declared for the levels above ``before``, up to the current one."""
-        runner = self._runner
-        for name, fsm in sorted(runner.fsms.items()):
+        runner, state = self._runner, self._state
+        for name, fsm in sorted(state.fsms.items()):
             for method, level in FsmOptions(type(fsm)).called_at_level.items():
-                if before < level <= runner.level and runner.why_suspended(name) is None:
+                if before < level <= state.level and runner.why_suspended(name) is None:
                     self._guarded(name, None, 0, partial(getattr(fsm, method), runner.context))
 
     def tell_postponed(self, name: str, call: PostponedCall) -> bool:
         """Call a handler of the plugin ``name``, and return whether it has to be called again."""
-        fsm = self._runner.fsms.get(name)
-        self._runner.revision += 1
+        fsm = self._state.fsms.get(name)
+        self._state.revision += 1
         if fsm is None:
             return False  # the plugin was retired
         if call.payload:
@@ -147,7 +148,7 @@ class Notifications:
     def retry_missed(self) -> None:
         """Make the ``retriable`` calls. The result depends on this process's code, so only a leader may call this."""
         for place, call in self.retriable():
-            self._runner.revision += 1
+            self._state.revision += 1
             self._make_missed(place, call)
 
     def _make_missed(self, place: int, call: MissedCall) -> None:
@@ -156,7 +157,7 @@ class Notifications:
             self.tell_withdrawn(call.session, call.sequence, call.payload, call.revision, has_ended=True)
             return
         for _ in range(MAX_PORTIONS):
-            if not self.tell_ended(self._runner.fsms[call.fsm], call.session):  # it may have woken
+            if not self.tell_ended(self._state.fsms[call.fsm], call.session):  # it may have woken
                 break
 
     def _keep_for_other_code(self, call: MissedCall) -> None:
@@ -172,17 +173,17 @@ class Notifications:
         If the handler raises, its changes are rolled back and the cluster continues. If it has needed other code, ``call``
         is queued.
         """
-        runner = self._runner
+        runner, state = self._runner, self._state
 
         def react() -> object:
             self._tables.writer = fsm
-            runner.context.enter(fsm, session, sequence, runner.revision, None)
+            runner.context.enter(fsm, session, sequence, state.revision, None)
             return runner.monitor.call(fsm, "withdraws" if sequence else "session_ended", run)
 
         runner.trace.note_run(fsm)
         returned = runner.attempt(react)
         if isinstance(returned, Raised):
-            if call is not None and runner.level >= levels.LOGS_EFFECTS and needs_other_code(returned.error):
+            if call is not None and state.level >= levels.LOGS_EFFECTS and needs_other_code(returned.error):
                 self._keep_for_other_code(call)
             returned.release()
         else:

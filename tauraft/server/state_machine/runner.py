@@ -2,7 +2,7 @@
 
 Each command runs in a *scope*: a transaction on the tables, which is committed or rolled back as a whole.
 
-``Runner`` runs one command, query or transaction part, and tracks the active version of each plugin.
+``Runner`` runs one command, query or transaction part on the ``State``, with the active version of its plugin.
 The other parts of ``Machine`` decide what runs in which order, and store the answers in the sessions.
 
 If a plugin's code raises any exception, even ``SystemExit``, its changes are rolled back identically on every replica.
@@ -13,7 +13,7 @@ memory and get a different result.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from functools import cache
 from itertools import islice
@@ -23,15 +23,15 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
-from tauraft.fsm.codecs.codec import BAD_VALUE, INT_MAX, compile_codec, names_of, unpack_bytes
+from tauraft.fsm.codecs.codec import BAD_VALUE, compile_codec, names_of, unpack_bytes
 from tauraft.fsm.codecs.payloads import check_answer, encode_answer
 from tauraft.fsm.codecs.tolerant import tolerant_message_codec
-from tauraft.fsm.declarations.attributes import all_tables, guarding
+from tauraft.fsm.declarations.attributes import guarding
 from tauraft.fsm.declarations.collisions import is_handler
 from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
-from tauraft.fsm.tables import TableSet, table_of
+from tauraft.fsm.tables import table_of
 from tauraft.fsm.tables.kept import unreadable
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
@@ -42,6 +42,7 @@ from tauraft.records import dataclass
 from tauraft.server.state_machine import eviction, levels, quota
 from tauraft.server.state_machine.catalog import Dormant
 from tauraft.server.state_machine.change_log import ChangeLog, RevisionChanges
+from tauraft.server.state_machine.diagnostics import Counts, Diagnostics
 from tauraft.server.state_machine.handlers.context import AnswerContext, CommandContext
 from tauraft.server.state_machine.handlers.interpreter import (
     follows_recursion_error,
@@ -49,24 +50,19 @@ from tauraft.server.state_machine.handlers.interpreter import (
     standard_decimals,
 )
 from tauraft.server.state_machine.handlers.monitor import HandlerMonitor, blame
-from tauraft.server.state_machine.handlers.plugin_errors import Explanations
-from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
 from tauraft.server.state_machine.handlers.timer_units import TimerUnits
-from tauraft.server.state_machine.lanes import Behind, Lanes, why_behind
-from tauraft.server.state_machine.present import Present
+from tauraft.server.state_machine.lanes import Behind, why_behind
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.replay.plugin_trace import PluginTrace
 from tauraft.server.state_machine.sessions import stored_errors
-from tauraft.server.state_machine.sessions.places import Lines
-from tauraft.server.state_machine.sessions.store import Sender, Sessions
-from tauraft.server.state_machine.tables import QuotaRow, System
-from tauraft.server.state_machine.timers import Timers, resumes_by_itself
+from tauraft.server.state_machine.sessions.store import Sender
+from tauraft.server.state_machine.state import NO_QUOTA, State
+from tauraft.server.state_machine.tables import QuotaRow
+from tauraft.server.state_machine.timers import resumes_by_itself
 from tauraft.server.state_machine.upgrades.plugin_schemas import is_editable
-from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.types import Sample
 from tauraft.util.names import SYSTEM, is_bundled
 
-NO_QUOTA: Final = INT_MAX
 R = TypeVar("R")
 F = TypeVar("F", bound=FSM)
 # The result of a command: (kind of answer, encoded answer, whether it can be withdrawn). The kind is None if the
@@ -80,27 +76,13 @@ _Mark: TypeAlias = tuple[int, int, int, int, int, int]
 
 
 class Runner:
-    """Holds the active plugins and their tables, and runs their code."""
+    """Runs the code of the active plugins on a ``State``, and rolls back the commands that fail."""
 
-    def __init__(self, registry: Registry) -> None:
-        self.registry = registry
-        self.tables = TableSet()
-        self.sessions = Sessions()
-        self.system = System()
-        self.add_tables(self.system)
-        self.timers = Timers(self.system)
-        self.present = Present(self.system, self.timers)
-        self.lanes = Lanes(self.system)
-        self.lines = Lines(self.sessions, self.system)
-        self.revision = 0
-        self.now_ns = 0
-        self.wall_ns = 0  # the time of the last entry, which is behind ``present_ns`` during a catch-up
-        self.level = levels.OLDEST  # the cluster level
-        # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
-        self.user_commands = 0
-        self.is_discarded = False  # the rows were dropped to free memory for loading a snapshot
-        self.fsms: dict[str, FSM] = {}
-        self.woken = 0  # how often ``wake`` has replaced an item of ``fsms``
+    def __init__(self, registry: Registry, state: State, counts: Counts, diagnostics: Diagnostics) -> None:
+        self.registry, self.state, self.counts, self.diagnostics = registry, state, counts, diagnostics
+        self._tables, self._system, self._sessions = state.tables, state.system, state.sessions
+        self._timers, self._lanes = state.timers, state.lanes
+        self.woken = 0  # how often ``wake`` has replaced an item of ``state.fsms``
         self._awake: set[str] = set()  # the plugins that were awake when a snapshot replaced them
         self.context = CommandContext(self)
         self.sessionless_sender: Sender | None = None  # set while a gateway's caller without a session runs a command
@@ -110,22 +92,15 @@ class Runner:
         self.log_lines: list[tuple[str, int, str]] = []
         self.handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool, bool]] = {}
         self.trace = PluginTrace()
-        self.quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
-        self.quota_refusals = 0  # counted by this process, for the metrics
-        self.time_reads = 0  # how often query handlers have read the time in this process (SAFETY 52)
-        self.evicted_records = 0  # counted by this process
-        self.change_log = ChangeLog(self.tables, self.wake)
+        self.change_log = ChangeLog(self._tables, self.wake)
         self._parts = self._depth = self._part_bytes = 0
         # The nested commands of the current entry that are already decoded.
         self.read_parts: dict[bytes, Message[Any]] = {}
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
-        self.explanations = Explanations()
         self.timer_units = TimerUnits()
         self.leaving: FSM | None = None  # during an upgrade, the plugin's old version
-        self.paused = ""  # the plugin in ``system.migrations``, whose handlers must not run (SAFETY 64)
-        self.successor: Successor | None = None  # the next version of the paused plugin, while its rows are converted
         # Whether the running command has needed the paused plugin, or None if no command is running.
         self._is_postponed: bool | None = None
         self._has_caller = False  # whether a command is running that can wait for a lane, unlike that of a timer
@@ -137,49 +112,17 @@ class Runner:
         # Returns the cluster time up to which such a query must show no data, even if no applied entry has that time yet.
         self.required_now_ns: Callable[[], int] = lambda: 0
         self._query_lag_ns = 0  # how far the applied time is behind that time, during such a query
-        # Called with each exception from plugin code, after the rollback. It is only meant for logging.
-        self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
-        self.on_refused_timer: Callable[[RefusedTimer], object] = lambda refused: None  # also only for logging
-
-    @property
-    def present_ns(self) -> int:
-        """The cluster's wall time, even while the entries' time is held back after a gap (SAFETY 106)."""
-        return self.present.seen_by(SYSTEM, self.wall_ns)
-
-    @property
-    def data_ns(self) -> int:
-        """The time of the last entry on the data clock (SAFETY 123)."""
-        return self.now_ns + self.system.stopped_ns
-
-    def counters(self) -> tuple[int, int, int, int, int]:
-        """Return the replicated numbers that are not stored in rows."""
-        return self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands
-
-    def set_counters(self, counters: Sequence[int]) -> None:
-        """Set the numbers that ``counters`` returns, and those that mirror system rows. Write the rows first."""
-        self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands = counters
-        quota, migrations = self.system.quotas.rows.get(0), self.system.migrations.rows
-        self.quota_bytes = NO_QUOTA if quota is None else quota.size_bytes or NO_QUOTA
-        self.paused = next(iter(migrations)) if migrations else ""
-        if self.system.index_sizes.rows or self.tables.index_bytes:
-            self.count_index_sizes()
-
-    def count_index_sizes(self) -> None:
-        """Make the quota count the logged sizes of the local indexes. Call this after those rows have changed."""
-        tables, size_bytes = self.tables, sum(dict.values(self.system.index_sizes.rows))
-        tables.size_bound += max(0, size_bytes - tables.index_bytes)
-        tables.index_bytes = size_bytes
 
     def wake(self, name: str) -> FSM | None:
         """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.
 
         This only adds empty tables, so it may happen at any moment, and a rollback does not undo it (SAFETY 104).
         """
-        fsm = self.fsms.get(name)
+        fsm = self.state.fsms.get(name)
         if isinstance(fsm, Dormant):
             try:
-                fsm = self.fsms[name] = self.monitor.untimed(self.registry.make, name, fsm.version)
-                self.add_tables(fsm)
+                fsm = self.state.fsms[name] = self.monitor.untimed(self.registry.make, name, fsm.version)
+                self.state.add_tables(fsm)
                 self.woken += 1
             except BaseException as error:  # even a full stack would fail only the members on which it is dormant
                 self.registry.load_failure = error
@@ -187,13 +130,13 @@ class Runner:
         return fsm
 
     def wake_all(self) -> None:
-        for name in self.fsms:
+        for name in self.state.fsms:
             self.wake(name)
 
     def replace_fsms(self, fsms: dict[str, FSM]) -> None:
         """Install a snapshot's plugins. None goes back to being dormant, because the history still needs its tables."""
-        self._awake.update(name for name, fsm in self.fsms.items() if not isinstance(fsm, Dormant))
-        self.fsms = fsms
+        self._awake.update(name for name, fsm in self.state.fsms.items() if not isinstance(fsm, Dormant))
+        self.state.fsms = fsms
         self.handlers.clear()
         for name in sorted(self._awake):
             self.wake(name)
@@ -205,7 +148,7 @@ class Runner:
         timer has not fired on this replica yet. The query still finds the key, so it is given a time just before 10 s.
         The rows and the time that a query sees are thus always consistent (docs/internals/sessions.md).
         """
-        return _unless_due(self.now_ns, cluster_now_ns, self.timers.next_deadlines_ns()[0])
+        return _unless_due(self.state.now_ns, cluster_now_ns, self._timers.next_deadlines_ns()[0])
 
     def answer(self, query: Query[Any], now_ns: int = 0, *, can_wait: bool = False, has_lagged: bool = False) -> Any:
         """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry.
@@ -214,8 +157,8 @@ class Runner:
         has waited for a recent entry already, so only the applied time counts.
         """
         self._query_waits = can_wait
-        if can_wait and not has_lagged and self.system.data_timers.rows:
-            self._query_lag_ns = max(0, self.required_now_ns() - self.now_ns)
+        if can_wait and not has_lagged and self._system.data_timers.rows:
+            self._query_lag_ns = max(0, self.required_now_ns() - self.state.now_ns)
         try:
             return self._answer(query, now_ns)
         finally:
@@ -227,7 +170,7 @@ class Runner:
         if fsm is None or handler is None:
             self.must_have_rows()
             if type(query) is ListSessions:
-                return self.sessions.page(query, self._reading(SYSTEM, now_ns).now_ns)
+                return self._sessions.page(query, self._reading(SYSTEM, now_ns).now_ns)
             raise InvalidCommand(
                 worded(
                     "no active plugin on this cluster handles the query {query_fsm}/{query_tag}",
@@ -239,10 +182,10 @@ class Runner:
         suspended = self.why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
-        may_wait = self.system.passes.rows or self.system.data_timers.rows or self.lanes.fired
+        may_wait = self._system.passes.rows or self._system.data_timers.rows or self._lanes.fired
         if may_wait and not self.checks_deadlines(query.fsm):
             self.wait_for_timers(query.fsm)
-        if self.paused and self._must_wait_for(query.fsm):
+        if self.state.paused and self._must_wait_for(query.fsm):
             raise self._postpone()
         handler = self.guarded(fsm, handler)
         try:
@@ -261,85 +204,91 @@ class Runner:
 
     def wait_for_timers(self, name: str) -> None:
         """Make the running command or query wait if it can, and the plugin has overdue timers (SAFETY 124)."""
-        if (self._has_caller and self.lanes.must_wait(name)) or self._overtakes_timer_of(name):
+        if (self._has_caller and self._lanes.must_wait(name)) or self._overtakes_timer_of(name):
             self._is_postponed, self.awaited_lane = True, name
             raise why_behind(name)
-        if self._query_waits and not self.tables.in_scope and self.lanes.has_overdue_data(name, self.required_data_ns):
+        if (
+            self._query_waits
+            and not self._tables.in_scope
+            and self._lanes.has_overdue_data(name, self.required_data_ns)
+        ):
             raise Behind(name, self.required_data_ns)
 
     @property
     def required_data_ns(self) -> int:
         """The time on the data clock up to which the running query must show no data."""
-        return self.data_ns + self._query_lag_ns
+        return self.state.data_ns + self._query_lag_ns
 
     def confirm_overdue(self, name: str, is_overdue_at: Callable[[int], bool]) -> bool:
         """Return whether a query's data is overdue. Raises ``Behind`` if no applied entry confirms that yet."""
         if not is_overdue_at(self.required_data_ns):
             return False
-        if self._query_lag_ns and not is_overdue_at(self.data_ns):
-            raise Behind(name, self.required_data_ns, self.now_ns + self._query_lag_ns)
+        if self._query_lag_ns and not is_overdue_at(self.state.data_ns):
+            raise Behind(name, self.required_data_ns, self.state.now_ns + self._query_lag_ns)
         return True
 
     def _overtakes_timer_of(self, name: str) -> bool:
         """Return whether the running timer is another plugin's, and ``name`` has an earlier one that has yet to fire."""
-        fired = self.lanes.fired
+        fired = self._lanes.fired
         if fired is None or fired.row.fsm == name or self._is_postponed is None:
             return False
-        first = self.lanes.first(name, self.wall_ns, self.data_ns)
+        first = self._lanes.first(name, self.state.wall_ns, self.state.data_ns)
         return first is not None and first.wall_ns < fired.wall_ns
 
     def wait_for_cluster_clock(self, reader: str) -> None:
         """Postpone the running timer if its own plugin reads that clock, which is behind its deadline (SAFETY 123)."""
-        fired = self.lanes.fired
+        fired = self._lanes.fired
         if fired is not None and fired.row.fsm == reader and self._is_postponed is not None:
             self._is_postponed = self.awaits_cluster_clock = True
 
     def wall_ns_of(self, name: str) -> int:
         """Return what a plugin's command or timer sees on the wall clock."""
-        current, fired = self.lanes.pass_of(name), self.lanes.fired
+        current, fired = self._lanes.pass_of(name), self._lanes.fired
         if current is None:
-            return self.present.seen_by(name, self.wall_ns, is_timer=self.context.is_of_timer)
+            return self.state.present.seen_by(name, self.state.wall_ns, is_timer=self.context.is_of_timer)
         is_own_timer = fired is not None and fired.row.fsm == name
-        return current.wall_ns if is_own_timer or not self.checks_deadlines(name) else self.wall_ns
+        return current.wall_ns if is_own_timer or not self.checks_deadlines(name) else self.state.wall_ns
 
     def data_ns_of(self, name: str) -> int:
         """Return what a plugin's command or timer sees on the data clock."""
-        current = self.lanes.pass_of(name)
-        return self.data_ns if current is None or self.checks_deadlines(name) else current.data_ns
+        current = self._lanes.pass_of(name)
+        return self.state.data_ns if current is None or self.checks_deadlines(name) else current.data_ns
 
     def guarded(self, fsm: FSM, code: Callable[..., R]) -> Callable[..., R]:
         """Return a function of ``fsm``, wrapped so that from level 8 on it fails if it keeps state in an attribute."""
         return guarding(fsm, code, self._forbids_outside_state)
 
     def _forbids_outside_state(self) -> bool:
-        return self.level >= levels.LOGS_EFFECTS
+        return self.state.level >= levels.LOGS_EFFECTS
 
     def must_have_rows(self) -> None:
         """Raise ``Suspended`` if this member has no rows at the moment, because it is loading a snapshot."""
-        if self.is_discarded:
+        if self.state.is_discarded:
             raise Suspended(
                 "this member is loading a snapshot, and nothing was read; try again, or ask another member",
                 retry_after=1.0,
             )
 
     def _reading(self, fsm: str, now_ns: int) -> AnswerContext:
-        if now_ns < self.now_ns:
-            now_ns = self.now_ns
+        if now_ns < self.state.now_ns:
+            now_ns = self.state.now_ns
         # Advance the wall clock from the last entry's timestamp by as much as the cluster time has advanced.
-        wall_ns = _unless_due(self.wall_ns, self.wall_ns + now_ns - self.now_ns, self.timers.next_deadlines_ns()[1])
+        wall_ns = _unless_due(
+            self.state.wall_ns, self.state.wall_ns + now_ns - self.state.now_ns, self._timers.next_deadlines_ns()[1]
+        )
         return AnswerContext(self, fsm, now_ns, wall_ns)
 
     def times_of_query(self, name: str, now_ns: int, wall_ns: int) -> tuple[int, int]:
         """Return what a plugin's query sees on the wall clock and on the data clock, if it runs at these times."""
-        data_ns = now_ns + self.system.stopped_ns
-        if self.level < levels.HAS_LANES or self.checks_deadlines(name):
-            return self.present.seen_by(name, wall_ns), data_ns
-        return self.lanes.times_of_query(name, wall_ns, data_ns)
+        data_ns = now_ns + self._system.stopped_ns
+        if self.state.level < levels.HAS_LANES or self.checks_deadlines(name):
+            return self.state.present.seen_by(name, wall_ns), data_ns
+        return self._lanes.times_of_query(name, wall_ns, data_ns)
 
     def measurements(self, now_ns: int) -> Iterator[Sample]:
         """Yield the samples of the active plugins. A plugin whose code fails is logged and contributes none."""
         self.wake_all()
-        for name, fsm in self.fsms.items():
+        for name, fsm in self.state.fsms.items():
             if self.why_suspended(name) is not None:
                 continue
             try:
@@ -347,8 +296,8 @@ class Runner:
                     name, "measurements", self.guarded(fsm, _measure), fsm, self._reading(name, now_ns)
                 )
             except BaseException as error:  # even MemoryError: measuring changes nothing, so this replica can go on
-                if not (type(error) is PluginSuspended and error.plugin == self.paused):
-                    self.on_plugin_error(error)
+                if not (type(error) is PluginSuspended and error.plugin == self.state.paused):
+                    self.diagnostics.on_plugin_error(error)
                 continue
             yield from found[:MAX_MEASUREMENTS]
             if len(found) > MAX_MEASUREMENTS:
@@ -358,7 +307,7 @@ class Runner:
         leaving = self.leaving
         if type(leaving) is fsm:
             return leaving
-        if fsm not in type(self.fsms[reader]).reads:
+        if fsm not in type(self.state.fsms[reader]).reads:
             raise TypeError(
                 worded(
                     "the state machine {reader} may not read {fsm}; add {fsm} to reads= in the class definition of "
@@ -382,9 +331,9 @@ class Runner:
                 )
             )
             raise Refused("not-active", f"{fsm.fsm_name} {why}")
-        if not self.checks_deadlines(fsm.fsm_name) or self.lanes.has_overdue_data(fsm.fsm_name, self.data_ns):
+        if not self.checks_deadlines(fsm.fsm_name) or self._lanes.has_overdue_data(fsm.fsm_name, self.state.data_ns):
             self.wait_for_timers(fsm.fsm_name)  # the reader sees the rows, and not what the handlers make of them
-        if self.paused and self._must_wait_for(fsm.fsm_name):
+        if self.state.paused and self._must_wait_for(fsm.fsm_name):
             raise self._postpone()
         return found
 
@@ -393,16 +342,16 @@ class Runner:
 
         Code that runs in an entry but outside a command, such as a ``@session_ended`` handler, cannot wait.
         """
-        system, can_wait = self.system, self._is_postponed is not None or not self.tables.in_scope
-        return can_wait and (name in system.overdue.rows or (name == self.paused and self._must_wait_for_calls()))
+        system, can_wait = self._system, self._is_postponed is not None or not self._tables.in_scope
+        return can_wait and (name in system.overdue.rows or (name == self.state.paused and self._must_wait_for_calls()))
 
     def _must_wait_for_calls(self) -> bool:
-        calls = self.system.postponed_calls.rows
-        if self.system.migrations[self.paused].postponed is None:
+        calls = self._system.postponed_calls.rows
+        if self._system.migrations[self.state.paused].postponed is None:
             return not all(call.is_harmless for call in dict.values(calls))
         # The rows change while the plugin catches up, so any call may now have an effect.
-        missed = dict.values(self.system.missed_calls.rows) if is_editable(self.paused, self.level) else ()
-        return bool(calls) or any(call.fsm == self.paused for call in missed)
+        missed = dict.values(self._system.missed_calls.rows) if is_editable(self.state.paused, self.state.level) else ()
+        return bool(calls) or any(call.fsm == self.state.paused for call in missed)
 
     def _postpone(self) -> PluginSuspended:
         """Postpone the running command, even if a handler catches the error that this returns."""
@@ -412,16 +361,18 @@ class Runner:
 
     def why_paused(self) -> PluginSuspended:
         return PluginSuspended(
-            f"{self.paused} is being upgraded; nothing changed. Try again", plugin=self.paused, retry_after=1.0
+            f"{self.state.paused} is being upgraded; nothing changed. Try again",
+            plugin=self.state.paused,
+            retry_after=1.0,
         )
 
     def is_held(self, token: int) -> bool:
         """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
         must_wait = False  # decided at the end, because the order of the plugins differs between replicas
-        for name, fsm in self.fsms.items():
+        for name, fsm in self.state.fsms.items():
             if not isinstance(fsm, IssuesTokens) or self._is_out_of_reach(name):
                 continue
-            if self.level < levels.FENCES_ANY_PLUGIN:
+            if self.state.level < levels.FENCES_ANY_PLUGIN:
                 if not is_bundled(name):
                     continue
             elif self.why_suspended(name) is not None:
@@ -430,8 +381,8 @@ class Runner:
             if isinstance(answer, Raised):
                 answer.release()
                 continue  # a bug in one plugin must not break the fencing of the others
-            self.tables.commit()
-            if answer and self.paused and self._must_wait_for(name):
+            self._tables.commit()
+            if answer and self.state.paused and self._must_wait_for(name):
                 must_wait = True
             elif answer:
                 self.trace.note_run(name)
@@ -446,19 +397,19 @@ class Runner:
 
     def would_release(self, fsms: Iterable[FSM], session_id: int) -> bool:
         """Run these plugins' ``@session_ended`` handlers, roll them back, and return whether they changed anything."""
-        mark, before = self.begin(), (len(self.tables.journal), len(self.effects))
+        mark, before = self.begin(), (len(self._tables.journal), len(self.effects))
         try:
             for fsm in fsms:
                 name = fsm.fsm_name
                 if self.why_suspended(name) is not None:
                     return True
-                self.tables.writer = name
-                self.context.enter(name, None, 0, self.revision, None)
+                self._tables.writer = name
+                self.context.enter(name, None, 0, self.state.revision, None)
                 for handler in fsm.session_ended_handlers():
                     has_more = self.monitor.call(
                         name, "session_ended", self.guarded(fsm, handler), fsm, session_id, self.context
                     )
-                    if has_more is True or (len(self.tables.journal), len(self.effects)) != before:
+                    if has_more is True or (len(self._tables.journal), len(self.effects)) != before:
                         return True
         finally:
             self.undo(mark)
@@ -470,15 +421,15 @@ class Runner:
         if isinstance(found, Raised):
             found.release()
             return True
-        self.tables.rollback()
+        self._tables.rollback()
         return found
 
     def why_suspended(self, fsm: str) -> PluginSuspended | None:
-        row = self.system.manifest.rows.get(fsm)
+        row = self._system.manifest.rows.get(fsm)
         if row is None or not row.suspended:
             return None
         until = "a new version of it is active"
-        if self.level >= levels.NAMES_RESUME:
+        if self.state.level >= levels.NAMES_RESUME:
             until += f", or the cause is removed and `tauraft resume-plugin {fsm}` is run"
             if resumes_by_itself(fsm, row.suspended):
                 until = f"a member with tauraft 0.11.0 or later leads, or `tauraft resume-plugin {fsm}` is run"
@@ -494,7 +445,7 @@ class Runner:
         fsm, tag = names_of(payload) if message is None else (message.fsm, message.tag)
         if fsm == SYSTEM:
             return None
-        active = self.fsms.get(fsm)
+        active = self.state.fsms.get(fsm)
         if active is None:
             return InvalidCommand(
                 f"{fsm}/{tag}: no such plugin is active on this cluster; nothing changed{self._hold_on(fsm)}"
@@ -509,12 +460,12 @@ class Runner:
                 )
                 + self._hold_on(fsm)
             )
-        row = self.system.manifest.rows.get(fsm)
+        row = self._system.manifest.rows.get(fsm)
         return None if row is None or not row.suspended else self.why_suspended(fsm)
 
     def _hold_on(self, fsm: str) -> str:
         """Return the end of an error's text that names a hold on the plugin. There is none below level 5."""
-        held = self.system.why_held(fsm)
+        held = self._system.why_held(fsm)
         return held and f". {held}"
 
     def decode_stored(self, payload: bytes) -> Message[Any] | None:
@@ -527,7 +478,11 @@ class Runner:
         try:
             return self.registry.decode(payload)
         except InvalidCommand as error:
-            if self.monitor.running and self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(error):
+            if (
+                self.monitor.running
+                and self.state.level >= levels.IGNORES_THREAD_STATE
+                and follows_recursion_error(error)
+            ):
                 raise  # the running handler has used up the stack, so ``attempt`` must run it again
             return None
 
@@ -537,10 +492,10 @@ class Runner:
         Return None as ``decode_stored`` does. Raises ``Refused`` if only another release of the plugin can read it.
         """
         message = self.decode_stored(payload)
-        if message is not None or self.level < levels.LOGS_EFFECTS:
+        if message is not None or self.state.level < levels.LOGS_EFFECTS:
             return message
         name, tag = names_of(payload)
-        fsm = self.fsms.get(name)
+        fsm = self.state.fsms.get(name)
         if fsm is None or is_bundled(name) or self.why_suspended(name) is not None:
             return None
         kind: Any = next((one for one in fsm.messages() if one.tag == tag), None)
@@ -563,8 +518,8 @@ class Runner:
 
         A command that needs the paused plugin, or one with overdue timers, is rolled back too, with the result ``POSTPONED``.
         """
-        first, commands = self.revision + 1, self.user_commands
-        effects, order, lines = len(self.effects), self.timers.order, len(self.log_lines)
+        first, commands = self.state.revision + 1, self.state.user_commands
+        effects, order, lines = len(self.effects), self._timers.order, len(self.log_lines)
         self._is_postponed, self._has_caller, self.awaited_lane = False, session_id is not None, ""
         self.awaits_cluster_clock = False
         try:
@@ -579,20 +534,24 @@ class Runner:
             if isinstance(result, Raised):
                 result.release()
             else:
-                self.undo((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines))
-            self.revision = self.context.revision = first
+                self.undo((len(self._tables.marks) - 1, effects, first - 1, order, commands, lines))
+            self.state.revision = self.context.revision = first
             return POSTPONED
-        if self.tables.size_bound > self.quota_bytes and session_id is not None and not isinstance(result, Raised):
+        if (
+            self._tables.size_bound > self.state.quota_bytes
+            and session_id is not None
+            and not isinstance(result, Raised)
+        ):
             result = (
-                self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines)) or result
+                self._check_quota((len(self._tables.marks) - 1, effects, first - 1, order, commands, lines)) or result
             )
         if isinstance(result, Raised):
             # A failed command always uses exactly one revision, so that later revisions do not depend on how far it
             # got.
-            self.revision, self.user_commands = first, commands + (not message.declares)
-            answer = _failure(message, result.error, self.level)
+            self.state.revision, self.state.user_commands = first, commands + (not message.declares)
+            answer = _failure(message, result.error, self.state.level)
             if session_id is not None and not issubclass(type(result.error), (Refused, TooLarge, PluginSuspended)):
-                self.explanations.note(session_id, sequence, answer, result.error)
+                self.diagnostics.explanations.note(session_id, sequence, answer, result.error)
             if session_id is None:
                 table = table_of(result.error)
                 self.missed_key = (table, result.error.args) if table else None
@@ -607,13 +566,13 @@ class Runner:
         Locks may use some extra space, the *reserve*, on top of the quota. If the state is already larger than the new
         quota, the reserve is added to the state's current size instead.
         """
-        row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
-        self.in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
-        self.quota_bytes = size_bytes or NO_QUOTA
+        row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self._tables.size_bytes()))
+        self.in_own_scope(lambda: self._system.quotas.__setitem__(0, row))
+        self.state.quota_bytes = size_bytes or NO_QUOTA
 
     def rebase_quota(self) -> None:
         """Let locks use the quota's reserve even if an upgrade has grown the state beyond it."""
-        if (quota := self.system.quota) is not None:
+        if (quota := self._system.quota) is not None:
             self.set_quota(quota.size_bytes, quota.is_automatic)
 
     def _check_quota(self, mark: _Mark) -> Raised | None:
@@ -621,20 +580,20 @@ class Runner:
 
         Otherwise roll back to ``mark``, the savepoint from before the command, and return the ``QuotaExceeded`` error.
         """
-        row, has_answered = self.system.quotas[0], len(self.effects) > mark[1]
+        row, has_answered = self._system.quotas[0], len(self.effects) > mark[1]
         lacking = quota.shortfall(
-            row, self.tables, self.level, uses_reserve=self._uses_reserve, has_answered=has_answered
+            row, self._tables, self.state.level, uses_reserve=self._uses_reserve, has_answered=has_answered
         )
         if lacking is None or self._make_room(lacking.size_bytes):
             return None
         self.undo(mark)
-        self.quota_refusals += 1
+        self.counts.quota_refusals += 1
         return Raised(lacking.error)
 
     def _make_room(self, size_bytes: int) -> bool:
         """Evict ``size_bytes`` of history and return True, or evict nothing if there is too little (SAFETY 54)."""
-        written, chosen = eviction.written_rows(self.tables), []
-        for name in eviction.largest_first(self.tables, self.fsms.values()):
+        written, chosen = eviction.written_rows(self._tables), []
+        for name in eviction.largest_first(self._tables, self.state.fsms.values()):
             chosen.append(self.evictable(name, eviction.Wanted(size_bytes, written=written)))
             size_bytes -= chosen[-1].size_bytes
             if size_bytes <= 0:
@@ -645,29 +604,30 @@ class Runner:
 
     def evictable(self, name: str, wanted: eviction.Wanted) -> eviction.Eviction:
         """Choose records of a plugin's history, without changing anything. A plugin whose code fails offers none."""
-        fsm = self.fsms.get(name)
-        if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self.why_suspended(name):
+        fsm = self.state.fsms.get(name)
+        if self.state.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self.why_suspended(name):
             return eviction.Eviction()
-        if name == self.paused or self._is_out_of_reach(name):  # a migration reads its rows by position
+        if name == self.state.paused or self._is_out_of_reach(name):  # a migration reads its rows by position
             return eviction.Eviction()
-        context = AnswerContext(self, name, self.now_ns, self.wall_ns)
-        writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
+        context = AnswerContext(self, name, self.state.now_ns, self.state.wall_ns)
+        writer, self._tables.writer = self._tables.writer, SYSTEM  # so that the plugin cannot write
         found = self.attempt(
             self.monitor.call, name, "evictable", self.guarded(fsm, eviction.choose), fsm, context, wanted
         )
-        self.tables.writer = writer
+        self._tables.writer = writer
         if isinstance(found, Raised):
             error = found.release()
             if issubclass(type(error), (Refused, TooLarge)):
-                self.on_plugin_error(error)  # ``attempt`` leaves these to a command's caller, but here there is none
+                # ``attempt`` leaves these to a command's caller, but here there is none.
+                self.diagnostics.on_plugin_error(error)
             return eviction.Eviction()
-        self.tables.rollback()
+        self._tables.rollback()
         return found
 
     def evict(self, chosen: eviction.Eviction) -> None:
         with standard_decimals() if "decimal" in sys.modules else nullcontext():  # for the functions of indexes
-            eviction.delete(self.tables, chosen)
-        self.evicted_records += chosen.records
+            eviction.delete(self._tables, chosen)
+        self.counts.evicted_records += chosen.records
 
     def reset_parts(self) -> None:
         """Count nested commands from zero, for plugin code that runs outside a command."""
@@ -698,7 +658,7 @@ class Runner:
         mark = self.begin()
         try:
             # Until ``decimal`` is imported, nobody can have changed its settings.
-            if "decimal" in sys.modules and self.level >= levels.IGNORES_THREAD_STATE:
+            if "decimal" in sys.modules and self.state.level >= levels.IGNORES_THREAD_STATE:
                 with standard_decimals():
                     return run(*arguments)
             return run(*arguments)
@@ -708,7 +668,7 @@ class Runner:
             self.undo(mark)
             raised = Raised(error)
         has_overflowed = isinstance(raised.error, RecursionError) or (
-            self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(raised.error)
+            self.state.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(raised.error)
         )
         if has_overflowed and not self._has_whole_stack:
             raised.release()
@@ -718,20 +678,27 @@ class Runner:
             finally:
                 self._has_whole_stack = False
         if not issubclass(type(raised.error), (Refused, TooLarge)) and not self._is_postponed:
-            self.on_plugin_error(raised.error)
+            self.diagnostics.on_plugin_error(raised.error)
         return raised
 
     def begin(self) -> _Mark:
-        scopes = len(self.tables.marks)
-        self.tables.begin()
-        return scopes, len(self.effects), self.revision, self.timers.order, self.user_commands, len(self.log_lines)
+        scopes = len(self._tables.marks)
+        self._tables.begin()
+        return (
+            scopes,
+            len(self.effects),
+            self.state.revision,
+            self._timers.order,
+            self.state.user_commands,
+            len(self.log_lines),
+        )
 
     def undo(self, mark: _Mark) -> None:
         """Roll back everything that was done since ``begin`` returned ``mark``."""
-        scopes, effects, self.revision, self.timers.order, self.user_commands, lines = mark
+        scopes, effects, self.state.revision, self._timers.order, self.state.user_commands, lines = mark
         # Inner scopes are still open if a RecursionError interrupted their rollback.
-        while len(self.tables.marks) > scopes:
-            self.tables.rollback()
+        while len(self._tables.marks) > scopes:
+            self._tables.rollback()
         del self.effects[effects:]
         del self.log_lines[lines:]
 
@@ -801,7 +768,7 @@ class Runner:
             raise
         finally:
             self._depth -= 1
-        self.tables.commit()
+        self._tables.commit()
         return answer
 
     def decode_part(self, payload: bytes) -> Message[Any]:
@@ -813,7 +780,7 @@ class Runner:
             raise inactive
         if message is not None:
             return message
-        if type(self.fsms.get(names_of(payload)[0])) is Dormant:  # decoding imports the plugin
+        if type(self.state.fsms.get(names_of(payload)[0])) is Dormant:  # decoding imports the plugin
             return self.monitor.untimed(self.registry.decode, payload)
         return self.registry.decode(payload)
 
@@ -836,12 +803,12 @@ class Runner:
 
     def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
         """Call the command's handler. Return its result and whether the command can be withdrawn."""
-        self.revision += 1
+        self.state.revision += 1
         if type(message) is Barrier:
-            return self.revision, False
-        if (self.system.passes.rows or self.lanes.fired) and not self.checks_deadlines(message.fsm):
+            return self.state.revision, False
+        if (self._system.passes.rows or self._lanes.fired) and not self.checks_deadlines(message.fsm):
             self.wait_for_timers(message.fsm)
-        if self.paused and (message.fsm == self.paused or message.fsm in self.system.overdue.rows):
+        if self.state.paused and (message.fsm == self.state.paused or message.fsm in self._system.overdue.rows):
             raise self._postpone()
         found = self.handlers.get(type(message))
         if found is None:
@@ -863,9 +830,9 @@ class Runner:
         if not is_ours:
             self.trace.called.append(message.fsm)
         self._uses_reserve &= uses_reserve
-        self.context.enter(message.fsm, session_id, sequence, self.revision, message)
-        self.user_commands += not message.declares
-        self.tables.writer = message.fsm
+        self.context.enter(message.fsm, session_id, sequence, self.state.revision, message)
+        self.state.user_commands += not message.declares
+        self._tables.writer = message.fsm
         return self.monitor.call(message.fsm, message.tag, handler, fsm, message, self.context), may_withdraw
 
     def withdraw_handler(self, message: Message[Any]) -> Callable[..., None] | None:
@@ -880,13 +847,13 @@ class Runner:
         if (ticket.session, ticket.sequence) == (context.session, context.sequence):
             message = context.message
         else:
-            session = self.sessions.get(ticket.session)
+            session = self._sessions.get(ticket.session)
             opened = None if session is None else session.tickets.get(ticket.sequence)
             message = None if opened is None else self.decode_waiting(opened.payload)
         if message is None:
             return  # the command was withdrawn or its session ended; the plugin has already been notified
         if isinstance(value, Refused):
-            refusal = stored_errors.encode(value, self.level)
+            refusal = stored_errors.encode(value, self.state.level)
             self.effects.append((ticket, message, AnswerKind.ERROR, refusal))
         else:
             self.effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
@@ -897,25 +864,28 @@ class Runner:
         The changes are recorded under the revisions from ``first`` to the current one, because a command may use
         several revisions. If ``first`` is 0, they are recorded under the current revision alone.
         """
-        changes = self.tables.commit()
+        changes = self._tables.commit()
         if changes:
-            revision, command = self.revision, "" if message is None else intern(f"{message.fsm}/{message.tag}")
-            sender = self.sessionless_sender or self.sessions.senders.get(session)
+            revision, command = self.state.revision, "" if message is None else intern(f"{message.fsm}/{message.tag}")
+            sender = self.sessionless_sender or self._sessions.senders.get(session)
             self.changes.append(
                 RevisionChanges(
-                    revision, self.now_ns, self.present_ns, changes, session, first or revision, command, sender
+                    revision,
+                    self.state.now_ns,
+                    self.state.present_ns,
+                    changes,
+                    session,
+                    first or revision,
+                    command,
+                    sender,
                 )
             )
 
     def in_own_scope(self, act: Callable[[], object]) -> None:
-        self.tables.begin()
-        self.tables.writer = SYSTEM
+        self._tables.begin()
+        self._tables.writer = SYSTEM
         act()
         self.finish_scope()
-
-    def add_tables(self, fsm: FSM) -> None:
-        for table in all_tables(fsm):
-            self.tables.add(table)
 
 
 @dataclass(slots=True)

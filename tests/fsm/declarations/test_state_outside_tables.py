@@ -126,7 +126,7 @@ def run_thrice(things, **options):
 def errors_of_a_run(replica):
     """Run the command, and return the text of each exception that its handler has raised."""
     raised = []
-    replica.machine.on_plugin_error = raised.append
+    replica.machine.diagnostics.on_plugin_error = raised.append
     replica.open().run(Run())
     return [str(error).partition(",")[0] for error in raised]
 

@@ -247,7 +247,7 @@ def test_leaving_out_a_plugin_reports_what_its_last_migration_wrote(operator, mo
     monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)
     monkeypatch.setattr(Compaction, "take_last", AsyncMock())  # as after a kill
     with operator.start(Things, Noting) as cluster:
-        wait_until(lambda: cluster._host.replica.machine.paused, "the migration")
+        wait_until(lambda: cluster._host.replica.machine.state.paused, "the migration")
         if snapshot:
             cluster.snapshot()
         may_switch.append(True)

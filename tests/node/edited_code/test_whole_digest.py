@@ -30,6 +30,8 @@ def test_an_answer_in_a_session_counts_until_it_is_acknowledged():
 
 def test_an_answer_under_a_request_id_counts_until_it_is_removed():
     def store(machine, answer):
-        machine.requests.add(Request(b"id", b"", 1), 0, AnswerKind.VALUE, answer, None, 1 << 30, levels.LOGS_RECEIPTS)
+        machine.state.requests.add(
+            Request(b"id", b"", 1), 0, AnswerKind.VALUE, answer, None, 1 << 30, levels.LOGS_RECEIPTS
+        )
 
-    assert digests_after(store, lambda machine: machine.requests.remove(b"id")) == (2, 1)
+    assert digests_after(store, lambda machine: machine.state.requests.remove(b"id")) == (2, 1)

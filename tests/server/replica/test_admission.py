@@ -95,7 +95,7 @@ def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> No
     second.raft.send_withheld()
     cluster.pump()
     stamp = second.cluster_clock.stamp()[0]
-    assert first.machine.now_ns < stamp, "the last entry is not committed"
+    assert first.machine.state.now_ns < stamp, "the last entry is not committed"
     assert first.raft.log.last_index == second.raft.log.last_index
     assert first._log.store.read(stop := first.raft.log.last_index, stop + 1, 1)[0].kind is EntryKind.BATCH
     cluster.drops = lambda sender, to, frame: False

@@ -28,10 +28,10 @@ async def put(world: World, count: int, size_bytes: int = 1, at_once: int = 50) 
 async def applied_again(node: SimulatedNode) -> int:
     """Kill and restart the node, and return the number of commands that it replays."""
     assert node.replica is not None
-    revision = node.replica.machine.revision
+    revision = node.replica.machine.state.revision
     await node.kill()
     node.start()
-    await node.world.wait_until(lambda: node.replica is not None and node.replica.machine.revision >= revision)
+    await node.world.wait_until(lambda: node.replica is not None and node.replica.machine.state.revision >= revision)
     assert node.replica is not None
     return revision - node.replica.change_log.base
 

@@ -223,7 +223,7 @@ def test_checkpoints_match_only_if_states_and_answers_match(
         session = replica.open()
         session.run(Write(5))
         replica.advance(2)
-        taken.append(replica.machine.checkpoints.answer(0))
+        taken.append(replica.machine.answers.checkpoints.answer(0))
     assert taken[0][0] == taken[1][0] > 0
     assert (taken[0][1] == taken[1][1]) is are_equal
 
@@ -239,7 +239,7 @@ def tampered(node: SimulatedNode) -> None:
     """Corrupt the node's system state, as a memory error would."""
     assert node.replica is not None
     machine = node.replica.machine
-    machine._runner.in_own_scope(lambda: machine.system.lasting_learners.__setitem__("nobody", node.peer_id))
+    machine.runner.in_own_scope(lambda: machine.system.lasting_learners.__setitem__("nobody", node.peer_id))
 
 
 @pytest.mark.slow

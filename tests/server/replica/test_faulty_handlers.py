@@ -75,7 +75,7 @@ class Rig:
     def __init__(self) -> None:
         self.cluster = cluster = Cluster("abc").start()
         for letter in "abc":
-            cluster[letter].machine.monitor = HandlerMonitor("/raft/test", cluster.clock.monotonic_ns)
+            cluster[letter].machine.runner.monitor = HandlerMonitor("/raft/test", cluster.clock.monotonic_ns)
         self.leader = cluster.elect("a")
         cluster.tick(15)
         for number in range(3):
@@ -264,10 +264,10 @@ def test_bundled_commands_pass_slow_timers_and_the_plugins_own_commands_do_not(r
     assert 0 < len(rig.sacks) <= 3
     rig.run(Mill.grind("oats"))
     assert rig.sacks == ["rye"] * 20 + ["oats"]
-    now_ns = rig.leader.machine.now_ns
+    now_ns = rig.leader.machine.state.now_ns
     rig.cluster.tick(5)
     rig.run(Put("k", b""))
-    assert rig.leader.machine.now_ns > now_ns
+    assert rig.leader.machine.state.now_ns > now_ns
 
 
 @pytest.mark.usefixtures("short_limits")
@@ -276,7 +276,7 @@ def test_an_endless_loop_fails_its_command_and_is_rolled_back(rig: Rig, has_run_
     WORK["stones"] = spin
     if has_run_quickly:
         rig.run(Mill.grind("oats"))
-    with watchdog.Watchdog(lambda: [rig.leader.machine.monitor]).running():
+    with watchdog.Watchdog(lambda: [rig.leader.machine.runner.monitor]).running():
         assert b"HandlerTimeout" in rig.run(Mill.grind("stones"))
     assert rig.sacks == ["oats"] * has_run_quickly and not rig.suspended
     rig.cluster.tick(2)

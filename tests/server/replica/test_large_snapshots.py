@@ -89,7 +89,7 @@ async def scene(world: World) -> AsyncIterator[Scene]:
 
 def value_at(node: SimulatedNode, key: str) -> bytes:
     assert node.replica is not None
-    value: bytes = node.replica.machine.answer(Get(key)).value
+    value: bytes = node.replica.machine.runner.answer(Get(key)).value
     return value
 
 

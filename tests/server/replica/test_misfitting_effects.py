@@ -21,7 +21,7 @@ async def test_a_follower_whose_state_does_not_fit_the_effects_fetches_the_leade
         await trio.sleep(2)
         machine = follower.replica.machine
         generation = machine.generation
-        machine.revision += 5
+        machine.state.revision += 5
         await writer.submit(Book(name))
         await world.wait_until(lambda: machine.generation > generation)  # noqa: B023
         assert await reader.query(Get(f"{name}/0")) == await writer.query(Get(f"{name}/0")) is not None

@@ -147,7 +147,7 @@ def test_any_exception_in_a_handler_rolls_the_command_back_and_is_answered(how: 
     with pytest.raises(CommandFailed, match="Raise failed with"):
         _ = alice.run(Raise(how)).value
     assert replica.query(Rows()) == 0
-    assert replica.machine.next_deadline_ns() == alice_expires(replica), "its timers are undone too"
+    assert replica.machine.state.timers.next_deadline_ns() == alice_expires(replica), "its timers are undone too"
     assert alice.run(Descend(2)).value == 2
 
 
@@ -163,7 +163,7 @@ def test_a_timer_that_raises_is_rolled_back_and_does_not_fire_again(how: str) ->
     alice.run(Soon(how))
     replica.advance(2)
     assert replica.query(Rows()) == 0
-    assert replica.machine.next_deadline_ns() == alice_expires(replica)
+    assert replica.machine.state.timers.next_deadline_ns() == alice_expires(replica)
 
 
 @pytest.mark.parametrize("how", EVERYTHING)

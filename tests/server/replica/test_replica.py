@@ -135,7 +135,10 @@ def test_a_resyncing_replica_applies_no_entry_twice() -> None:
     cluster.drops = lambda sender, to, frame: False
     cluster.tick(40)
     assert not late.applying.is_resyncing
-    assert (late.machine.applied_index, late.machine.revision) == (leader.applied_index, leader.machine.revision)
+    assert (late.machine.applied_index, late.machine.state.revision) == (
+        leader.applied_index,
+        leader.machine.state.revision,
+    )
 
 
 @pytest.mark.slow

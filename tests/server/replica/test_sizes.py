@@ -218,7 +218,7 @@ def test_the_leader_runs_the_encoded_command_and_not_the_callers_object() -> Non
     item = Item(session, 1, 0, 0, encode_message(Put("k", b"said")))
     leader.propose([replace(item, message=Put("k", b"meant"))])
     cluster.tick(2)
-    found = {letter: cluster[letter].machine.answer(Get("k")).value for letter in "abc"}
+    found = {letter: cluster[letter].machine.runner.answer(Get("k")).value for letter in "abc"}
     assert found == dict.fromkeys("abc", b"said")
 
 

@@ -74,7 +74,10 @@ def test_a_snapshot_read_ahead_is_adopted_at_once(mover: SnapshotMover) -> None:
     assert mover.restore_newest(fresh, 0) == meta
     assert state(fresh) == state(replica.machine)
     assert fresh.tables.digest() == replica.machine.tables.digest()
-    assert (fresh.revision, fresh.applied_index) == (replica.machine.revision, replica.machine.applied_index)
+    assert (fresh.state.revision, fresh.applied_index) == (
+        replica.machine.state.revision,
+        replica.machine.applied_index,
+    )
     assert fresh.generation == 1
 
 

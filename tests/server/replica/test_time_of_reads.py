@@ -106,7 +106,9 @@ def test_read_time_stays_before_a_deadline_until_its_timer_fires(clock: Literal[
 
     def left_ns(after_s: int) -> int | None:
         machine = harness.machine
-        found: int | None = machine.answer(Left("one"), machine.now_of_reads_ns(lit_ns + after_s * SECOND_NS))
+        found: int | None = machine.runner.answer(
+            Left("one"), machine.runner.now_of_reads_ns(lit_ns + after_s * SECOND_NS)
+        )
         return found
 
     assert left_ns(2) == 3 * SECOND_NS

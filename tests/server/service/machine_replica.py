@@ -59,7 +59,7 @@ class MachineReplica:
         return self.machine.applied_index
 
     def has_overdue_data(self, plugin: str, data_ns: int) -> bool:
-        return self.machine.lanes.has_overdue_data(plugin, data_ns)
+        return self.machine.state.lanes.has_overdue_data(plugin, data_ns)
 
     @property
     def change_log(self) -> ChangeLog:
@@ -74,7 +74,7 @@ class MachineReplica:
 
     async def run(self) -> None:
         while True:
-            due = self.machine.next_deadline_ns()
+            due = self.machine.state.timers.next_deadline_ns()
             wait_s = float("inf") if due is None else max(0.0, (due - self.clock()) / 1e9)
             with trio.move_on_after(wait_s) as waited:
                 await self._wake.wait()
@@ -102,17 +102,17 @@ class MachineReplica:
             self.when_applied(index, done)
 
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:
-        return self.machine.stored(session, sequence)
+        return self.machine.answers.stored(session, sequence)
 
     def has_grants(self, session: int, below: int, kept: Sequence[int]) -> bool:
-        return self.machine.has_grants(session, below, kept)
+        return self.machine.answers.has_grants(session, below, kept)
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         found = self.machine.sessions.get(session)
         return found is not None and (found.peer_id, found.secret_hash) == (peer_id, sha256(secret).digest())
 
     def awaits_sessions(self) -> bool:
-        return self.machine.awaits_sessions()
+        return self.machine.session_runner.roll_calls.is_any_awaited()
 
     def presences(self) -> dict[int, str]:
         return {}
@@ -133,11 +133,11 @@ class MachineReplica:
 
     @property
     def applied_now_ns(self) -> int:
-        return self.machine.now_ns
+        return self.machine.state.now_ns
 
     @property
     def level(self) -> int:
-        return self.machine.level
+        return self.machine.state.level
 
     def version_standing(self, name: str) -> VersionStanding:
         return VersionStanding()
@@ -150,23 +150,23 @@ class MachineReplica:
 
     @property
     def paused_plugin(self) -> str:
-        return self.machine.paused
+        return self.machine.state.paused
 
     @property
     def time_reads(self) -> int:
-        return self.machine.time_reads
+        return self.machine.counts.time_reads
 
     def explained(self, outcome: Outcome) -> bytes:
-        return self.machine.explanations.added_to(outcome.session, outcome.sequence, outcome.data)
+        return self.machine.diagnostics.explanations.added_to(outcome.session, outcome.sequence, outcome.data)
 
     def check_token(self, token_id: str) -> bool:
         return False
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
-        return self.machine.now_of_reads_ns(self.clock())
+        return self.machine.runner.now_of_reads_ns(self.clock())
 
     def answer(self, query: Query[Any], now_ns: int, *, can_wait=False, has_lagged=False) -> Any:
-        return self.machine.answer(query, now_ns)
+        return self.machine.runner.answer(query, now_ns)
 
     def decode(self, payload: bytes) -> Message[Any]:
         return self.registry.decode(payload)
@@ -190,7 +190,7 @@ class MachineReplica:
         return {
             "namespace": self.namespace, "cluster_id": "c", "peer_id": "A", "state": "leader", "term": 1, "leader": member,
             "members": [member], "commit_index": self.applied_index, "applied_index": self.applied_index,
-            "revision": self.machine.revision, "holder_pid": 1, "hosts": 1, "disks": 1, "warnings": [],
+            "revision": self.machine.state.revision, "holder_pid": 1, "hosts": 1, "disks": 1, "warnings": [],
             "old_versions_needed_by": {},
         }  # fmt: skip
 

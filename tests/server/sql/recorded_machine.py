@@ -34,7 +34,7 @@ class Desk:
         self.max_bytes = max_bytes
         self.recorder = self.make()
         self.horizon = (
-            self.replica.machine.revision
+            self.replica.machine.state.revision
         )  # the harness has activated its plugins before anything is recorded
 
     def make(self) -> Recorder:

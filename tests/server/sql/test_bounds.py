@@ -34,7 +34,7 @@ def fill(desk: Desk, keys: int, value: bytes) -> int:
     for number in range(keys):
         session.run(Put(f"k/{number}", value))
         trio.run(desk.recorder.flush)
-    return desk.replica.machine.revision
+    return desk.replica.machine.state.revision
 
 
 def delete_all(desk: Desk) -> None:

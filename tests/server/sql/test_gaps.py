@@ -93,9 +93,9 @@ def test_history_after_a_snapshot_begins_at_its_revision(pair):
     machine = whole.replica.machine
     put(whole, "1")
     session = whole.replica.open()
-    machine.on_changes.remove(other.recorder.backlog._record)
+    machine.listeners.on_changes.remove(other.recorder.backlog._record)
     (last,) = put(whole, "2")
-    machine.on_changes.append(other.recorder.backlog._record)
+    machine.listeners.on_changes.append(other.recorder.backlog._record)
     with closing(machine.freeze()) as view:
         rows = [row for rows in view.slices(100) for row in rows]
     machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, rows)
@@ -113,7 +113,10 @@ def test_a_result_says_where_the_history_began_only_if_it_was_read(tmp_path):
         ask = partial(trio.run, desk.recorder.ask)
         assert ask(Question(PRICE, since=first), 30).since is None
         told = ask(Question(PRICES, since=first), 30)
-        assert (told.since, told.since_time) == (first, datetime.fromtimestamp(desk.replica.machine.wall_ns / 1e9, UTC))
+        assert (told.since, told.since_time) == (
+            first,
+            datetime.fromtimestamp(desk.replica.machine.state.wall_ns / 1e9, UTC),
+        )
 
 
 def test_a_change_names_its_command_and_its_session_also_once_it_is_sealed(pair):

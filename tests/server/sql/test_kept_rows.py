@@ -16,7 +16,7 @@ def write_as_follower(members):
     members.store("archive", 1, (HELD, NEW.Order(4)))
     members.store("totals", ("bob", NEW.State.held), 2)
     members.lead(members.old)
-    return members.old.revision
+    return members.old.state.revision
 
 
 def test_old_code_shows_unknown_enum_members_by_value_and_records_the_stored_bytes(tmp_path):
@@ -52,7 +52,7 @@ def test_a_change_has_the_default_of_a_new_field_whichever_code_has_recorded_it(
     with desk_at(tmp_path, replica=members) as desk:
         members.store("orders", "x", NEW.Order(4))
         members.lead(members.old)
-        revision = members.old.revision
+        revision = members.old.state.revision
         members.run(members.old, lambda fsm, *_: fsm.orders.__delitem__("x"))
         assert "paid" not in desk.ask("SELECT value FROM history WHERE key = 'x' ORDER BY revision")[0][0]
         members.machine = restarted(members.old, NEW.Orders)

@@ -139,13 +139,13 @@ def test_as_of_a_revision_returns_the_state_at_that_revision(on_disk: Desk) -> N
     for command in commands:
         session.run(command)
         table = on_disk.replica.fsm(KeyValue).kv
-        seen[on_disk.replica.machine.revision] = [(key, row.value) for key, row in table.items()]
+        seen[on_disk.replica.machine.state.revision] = [(key, row.value) for key, row in table.items()]
     for revision, state in seen.items():
         assert on_disk.ask("SELECT key, value FROM kv ORDER BY key", as_of=revision) == state, revision
         assert on_disk.ask("SELECT max(revision) FROM history", as_of=revision) == [(revision,)]
     assert on_disk.ask("SELECT key, value FROM kv ORDER BY key") == [("b", b"2")]
     with pytest.raises(Refused, match="is in the future"):
-        on_disk.ask("SELECT 1", as_of=on_disk.replica.machine.revision + 1)
+        on_disk.ask("SELECT 1", as_of=on_disk.replica.machine.state.revision + 1)
 
 
 def test_as_of_a_time_uses_the_last_revision_up_to_that_time(on_disk: Desk) -> None:
@@ -309,9 +309,10 @@ def test_a_revision_of_several_frames_is_recorded_whole_and_once(
     first = alice.run(Acquire("x", reason="a" * 10)).value
     bob.run(Acquire("x"))
     alice.end()
-    assert first.token < on_disk.replica.machine.revision
+    assert first.token < on_disk.replica.machine.state.revision
     found = on_disk.ask(
-        "SELECT count(*), count(DISTINCT (view, key)) FROM history WHERE revision = ?", on_disk.replica.machine.revision
+        "SELECT count(*), count(DISTINCT (view, key)) FROM history WHERE revision = ?",
+        on_disk.replica.machine.state.revision,
     )
     assert found[0][0] == found[0][1] > 3
     assert len(on_disk.ask("SELECT * FROM locks")) == 1
@@ -374,9 +375,9 @@ def test_an_upgrade_adds_its_columns(tmp_path: Path, caplog: pytest.LogCaptureFi
         replica.system(Activate(name, version, digests[name, version]))
     with desk_at(tmp_path, replica=replica) as desk:
         session = desk.replica.open()
-        first = desk.replica.machine.revision
+        first = desk.replica.machine.state.revision
         session.run(Stock("bolts", 3))
-        before = desk.replica.machine.revision
+        before = desk.replica.machine.state.revision
         assert desk.ask("SELECT key, value FROM acme_store_items") == [("bolts", 3)]
         replica.system(Activate("acme.store", 2, digests["acme.store", 2]))
         session.run(Stock("nuts", 5))
@@ -411,14 +412,14 @@ def test_an_upgrade_cuts_off_the_past_of_only_the_tables_that_it_replaces(how, h
         replica, session = desk.replica, desk.replica.open()
         session.run(Put("k", b"old"))
         session.run(Stock("bolts", 3))
-        before = replica.machine.revision
+        before = replica.machine.state.revision
         if has_files:
             desk.ask("SELECT 1")
         if how != "upgraded":
             replica.system(Retire("acme.store"))
             replica.system(Resume("acme.store"))
         activate(replica, "acme.store", 2)
-        after = replica.machine.revision
+        after = replica.machine.state.revision
         session.run(Put("k", b"new"))
         session.run(Stock("nuts", 5))
         for _ in range(2):
@@ -443,7 +444,7 @@ def test_an_upgrade_cuts_off_the_past_of_only_the_tables_that_it_replaces(how, h
 def test_the_past_of_a_removed_table_is_refused_as_compacted(tmp_path: Path) -> None:
     with desk_at(tmp_path, replica=with_store_v1()) as desk:
         desk.replica.open().run(Stock("bolts", 3))
-        before = desk.replica.machine.revision
+        before = desk.replica.machine.state.revision
         desk.replica.system(Retire("acme.store"))
         with pytest.raises(Compacted, match="acme_store_items was removed"):
             desk.ask("FROM acme_store_items", as_of=before)
@@ -474,7 +475,7 @@ def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
                 trio.run(desk.recorder.flush)
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 3 << 16
         (first, last) = desk.ask("SELECT min(revision), max(revision) FROM history", since=desk.reach().dropped)[0]
-        assert 5 < first < last == desk.replica.machine.revision
+        assert 5 < first < last == desk.replica.machine.state.revision
         assert len(desk.ask("SELECT value FROM kv", as_of=last - 5)) == 1
         with pytest.raises(Compacted):
             desk.ask("SELECT 1", as_of=4)
@@ -494,7 +495,7 @@ def test_changes_in_sealed_files_appear_once_in_history(tmp_path: Path) -> None:
         assert desk.ask("SELECT count(*), count(DISTINCT revision) FROM history WHERE view = 'tauraft_kv_kv'") == [
             (100, 100)
         ]
-        assert desk.ask("SELECT value FROM kv", as_of=desk.replica.machine.revision - 50) == [(b"50",)]
+        assert desk.ask("SELECT value FROM kv", as_of=desk.replica.machine.state.revision - 50) == [(b"50",)]
 
 
 @pytest.mark.slow

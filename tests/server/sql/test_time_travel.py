@@ -46,7 +46,7 @@ class Model:
             run(WriteBatch(tuple(Write(key, value.encode()) for key, value in writes)))
             rows.update(((kind, key), value) for key, value in writes)
             changed.update(writes)
-        revision = self._replica.machine.revision
+        revision = self._replica.machine.state.revision
         self.states[revision] = sorted((*key, value) for key, value in rows.items())
         self.changes += [(revision, *change) for change in changed.items()]
 

@@ -18,7 +18,7 @@ def write(members, key, row):
     members.swap()
     members.act(lambda fsm: fsm.notes.pop(key) if row is None else fsm.notes.update({key: row}))
     members.swap()
-    return members.machine.revision
+    return members.machine.state.revision
 
 
 def deploy(desk, code):

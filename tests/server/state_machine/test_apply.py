@@ -36,10 +36,11 @@ from tauraft.protocol.system import (
     VersionTried,
     Withdraw,
 )
-from tauraft.server.state_machine import apply, levels
+from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
 from tauraft.server.state_machine.batch import Item, encode_batch
 from tauraft.server.state_machine.registry import Registry
+from tauraft.server.state_machine.sessions import session_commands
 from tauraft.server.state_machine.sessions.session_runner import MAX_WAITS_ENDED
 from tauraft.server.state_machine.sessions.store import Outcome
 from tauraft.server.state_machine.tables import MAX_WALL_STEPS
@@ -76,7 +77,7 @@ def lines(desk: Harness) -> tuple[str, ...]:
 
 def test_revisions_count_executed_commands_and_not_log_entries(desk: Harness) -> None:
     alice = desk.open()
-    before = desk.machine.revision
+    before = desk.machine.state.revision
     items = [Item(alice.id, n, 0, 0, encode_message(Note(str(n))), None) for n in (1, 2, 3)]
     replies = [Reply(Note(""), n) for n in (1, 2, 3)]
     for reply in replies:
@@ -91,7 +92,7 @@ def test_revisions_count_executed_commands_and_not_log_entries(desk: Harness) ->
 
 def test_the_parts_of_a_transaction_and_a_timer_have_revisions_too(desk: Harness) -> None:
     alice = desk.open()
-    before = desk.machine.revision
+    before = desk.machine.state.revision
     parts = alice.run(Transaction((encode_message(Note("a")), encode_message(Note("b")))))
     assert [decode_answer(Note(""), part) for part in parts.value] == [before + 1, before + 2]
     alice.run(Later(1, "note"))
@@ -102,7 +103,7 @@ def test_the_parts_of_a_transaction_and_a_timer_have_revisions_too(desk: Harness
 def test_a_withdrawal_and_a_session_end_each_have_a_revision_of_their_own(desk: Harness) -> None:
     alice, bob, carol = desk.open(), desk.open(), desk.open()
     first, second, third = alice.run(Take()), bob.run(Take()), carol.run(Take())
-    before = desk.machine.revision
+    before = desk.machine.state.revision
     alice.withdraw(first)
     bob.end()
     assert (second.value, third.value) == (before + 1, before + 2)
@@ -150,9 +151,9 @@ def test_a_duplicate_of_a_waiting_command_does_not_join_the_queue_again(desk: Ha
 )
 def test_a_repeated_or_outdated_system_command_changes_nothing(desk: Harness, stale: Command[None]) -> None:
     desk.system(Keep(2, b"kept", 0))
-    before = desk.machine.revision, desk.machine.row_digests()
+    before = desk.machine.state.revision, desk.machine.row_digests()
     desk.system(stale)
-    assert (desk.machine.revision, desk.machine.row_digests()) == before
+    assert (desk.machine.state.revision, desk.machine.row_digests()) == before
 
 
 @pytest.mark.parametrize("level", [4, 5])
@@ -175,7 +176,7 @@ def test_a_command_runs_only_after_its_predecessor_from_level_5_on(level: int, f
 def test_a_background_command_of_a_full_session_can_be_resent_from_level_5_on(
     level: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(apply, "MAX_OUTSTANDING", 1)
+    monkeypatch.setattr(session_commands, "MAX_OUTSTANDING", 1)
     desk = Harness(Desk, level=level)
     alice, reply = desk.open(), Reply(Note("second"), 2)
     alice.run(Note("first"))
@@ -276,7 +277,7 @@ def test_a_session_at_its_byte_limit_is_refused_until_it_frees_space(
     waits = [bob.run(Take()) for _ in range(10)]
     session = desk.machine.sessions.get(bob.id)
     assert session is not None and session.kept_bytes == 10 * len(encode_message(Take()))
-    monkeypatch.setattr(apply, "MAX_SESSION_BYTES", session.kept_bytes)
+    monkeypatch.setattr(session_commands, "MAX_SESSION_BYTES", session.kept_bytes)
     with pytest.raises(TooManyOutstanding, match="nothing changed"):
         _ = bob.run(Note("too much")).value
     assert lines(desk) == ()
@@ -377,7 +378,7 @@ def test_withdrawing_an_unacknowledged_grant_passes_it_to_the_next_waiter(desk: 
 def test_an_acknowledgement_covers_a_grant_only_below_its_sequence_and_unless_it_is_kept(desk: Harness) -> None:
     alice = desk.open()
     alice.run(Note("no grant"))
-    granted, has_grants = alice.run(Take()).sequence, desk.machine.has_grants
+    granted, has_grants = alice.run(Take()).sequence, desk.machine.answers.has_grants
     assert has_grants(alice.id, granted + 1, ())
     assert not has_grants(alice.id, granted, ())
     assert not has_grants(alice.id, granted + 1, (granted,))
@@ -582,10 +583,10 @@ def test_timers_over_the_limit_per_entry_fire_in_the_next_entry(desk: Harness) -
     alice = desk.open()
     alice.run(Later(1, "note", MAX_FIRED_PER_ENTRY + 3))
     desk.now_ns += SECOND_NS + 1_000
-    assert desk.machine.timers.has_backlog(desk.now_ns, desk.wall_ns)
+    assert desk.machine.state.timers.has_backlog(desk.now_ns, desk.wall_ns)
     desk.system(Tick())
     assert len(lines(desk)) == MAX_FIRED_PER_ENTRY
-    assert not desk.machine.timers.has_backlog(desk.now_ns, desk.wall_ns)
+    assert not desk.machine.state.timers.has_backlog(desk.now_ns, desk.wall_ns)
     desk.system(Tick())
     assert len(lines(desk)) == MAX_FIRED_PER_ENTRY + 3
 
@@ -596,15 +597,16 @@ def test_a_timer_that_raises_is_undone_and_does_not_fire_again(desk: Harness) ->
     alice.run(Later(1, "note"))
     desk.advance(2)
     assert lines(desk) == ("timer",)
-    assert desk.machine.next_deadline_ns() is None or desk.machine.next_deadline_ns() > desk.now_ns  # type: ignore[operator]
+    deadline_ns = desk.machine.state.timers.next_deadline_ns()
+    assert deadline_ns is None or deadline_ns > desk.now_ns
 
 
 def test_now_never_goes_back_whatever_an_entry_says(desk: Harness) -> None:
     desk.advance(10)
-    now = desk.machine.now_ns
+    now = desk.machine.state.now_ns
     desk.now_ns -= 5 * SECOND_NS
     desk.system(Tick())
-    assert desk.machine.now_ns == now
+    assert desk.machine.state.now_ns == now
 
 
 # ---- the applied index, and the plugin data that determines results (``decided_by``) ----
@@ -619,7 +621,7 @@ def test_the_applied_index_advances_only_after_the_whole_entry(desk: Harness) ->
         seen.append((machine.applied_index, context.index))
         return context.revision
 
-    handlers = machine._runner.handlers
+    handlers = machine.runner.handlers
     alice.run(Note("first"))
     fsm, _, *rest = handlers[Note]
     handlers[Note] = (fsm, lambda on, command, context: look(command, context), *rest)
@@ -655,12 +657,12 @@ def test_setting_the_wall_clock_back_is_recorded_and_fires_wall_timers(desk: Har
     alice.run(OnWall(desk.wall_ns + 60 * SECOND_NS))
     ahead = desk.wall_ns
     desk.set_wall_back(3_600)
-    assert desk.machine.wall_ns == ahead - 3_600 * SECOND_NS
+    assert desk.machine.state.wall_ns == ahead - 3_600 * SECOND_NS
     assert len(lines(desk)) == 1, "it fired early, to look again"
     (step,) = desk.machine.system.wall_steps.values()
     assert (step.from_ns, step.to_ns, step.leader) == (ahead, desk.wall_ns, "leader")
     desk.system(SetWall(ahead))
-    assert desk.machine.wall_ns == desk.wall_ns, "it never goes ahead this way"
+    assert desk.machine.state.wall_ns == desk.wall_ns, "it never goes ahead this way"
     for _ in range(MAX_WALL_STEPS + 5):
         desk.set_wall_back(40)
     assert len(desk.machine.system.wall_steps) == MAX_WALL_STEPS

@@ -124,7 +124,7 @@ def test_a_historical_read_returns_the_rows_of_that_revision(before: list[Pin], 
     states: dict[int, list[tuple[str, Note]]] = {}
     for command in [*before, *after]:
         alice.run(command)
-        states[replica.machine.revision] = list(replica.fsm(Board).notes.items())
+        states[replica.machine.state.revision] = list(replica.fsm(Board).notes.items())
     table = log.table("acme.board/notes")
     assert table is not None
     for revision, rows in states.items():

@@ -31,17 +31,17 @@ def test_commands_after_dissolve_have_no_effect() -> None:
     assert cluster.query(Get("late")) is None
     cluster.restore()
     cluster.system(Dissolve(b"x" * 16, ()))
-    assert cluster.machine.ending is not None and cluster.machine.ending.into == OTHER
+    assert cluster.machine.state.ending is not None and cluster.machine.state.ending.into == OTHER
 
 
 def test_a_write_prevents_dissolve_but_a_declaration_does_not_count_as_data() -> None:
     cluster = Harness(KeyValue, Queues)
     client = cluster.open()
     client.run(Declare("mail", 3))
-    assert not cluster.machine.has_data
+    assert not cluster.machine.state.has_data
     client.run(Put("early", b"1"))
     cluster.system(Dissolve(OTHER, ()))
-    assert cluster.machine.ending is None and client.run(Put("later", b"1")).is_done
+    assert cluster.machine.state.ending is None and client.run(Put("later", b"1")).is_done
 
 
 @pytest.mark.parametrize(
@@ -54,21 +54,21 @@ def test_a_revoked_api_token_keeps_the_cluster_and_a_revoked_join_token_does_not
     cluster.system(UseToken("token", expires_s))
     cluster.restore()
     cluster.system(Dissolve(OTHER, ()))
-    assert (cluster.machine.ending is None) == stays
+    assert (cluster.machine.state.ending is None) == stays
 
 
 def test_a_cluster_with_data_dissolves_only_by_the_newest_operator_decision() -> None:
     cluster = Harness(KeyValue)
     cluster.open().run(Put("key", b"1"))
-    before = cluster.machine.revision
+    before = cluster.machine.state.revision
     cluster.system(Keep(2, OTHER, before + 1_000))
-    assert cluster.machine.revision == before + 1_000
+    assert cluster.machine.state.revision == before + 1_000
     cluster.system(Keep(1, b"x" * 16, 0))
     for late in (Dissolve(b"x" * 16, (), 1), Dissolve(OTHER, (), 1), Dissolve(OTHER, ())):
         cluster.system(late)
-        assert cluster.machine.ending is None
+        assert cluster.machine.state.ending is None
     cluster.system(Dissolve(OTHER, (), 2))
-    assert cluster.machine.ending is not None and cluster.machine.ending.had_data
+    assert cluster.machine.state.ending is not None and cluster.machine.state.ending.had_data
 
 
 class Clusters:
@@ -93,14 +93,14 @@ class Clusters:
 
     def meet(self, own: bytes, other: bytes) -> None:
         machine = self.logs[own].machine
-        if meet(Side(own, machine.is_pristine), Side(other, self.was_pristine[other])) is Outcome.DISSOLVE:
+        if meet(Side(own, machine.state.is_pristine), Side(other, self.was_pristine[other])) is Outcome.DISSOLVE:
             self.send(own, Dissolve(other, ()))
 
     def heal(self, keep: bytes, drop: bytes) -> Iterator[None]:
         """Follow the steps of ``administration.healing``. At each ``yield``, others may act or the heal may stop."""
         number = self.newest(drop).number + 1
         yield
-        if self.logs[keep].machine.ending is not None:
+        if self.logs[keep].machine.state.ending is not None:
             return
         number = max(number, self.newest(keep).number + 1)
         for cluster in (keep, drop):
@@ -124,15 +124,17 @@ def test_clusters_never_dissolve_into_each_other_in_a_cycle(seed: int) -> None:
             case "meet":
                 clusters.meet(own, other)
             case "hear":
-                clusters.was_pristine[own] = clusters.logs[own].machine.is_pristine
+                clusters.was_pristine[own] = clusters.logs[own].machine.state.is_pristine
             case "heal" if len(healings) < 4:
                 healings.append(clusters.heal(own, other))
             case "go on" if healings:
                 next(random.choice(healings), None)
             case "write" if random.random() < 0.1:
-                clusters.logs[own].open().run(Put("key", b"1")) if clusters.logs[own].machine.ending is None else None
+                clusters.logs[own].open().run(Put("key", b"1")) if clusters.logs[
+                    own
+                ].machine.state.ending is None else None
     for cluster in clusters.logs:
         followed = [cluster]
-        while (ending := clusters.logs[followed[-1]].machine.ending) is not None:
+        while (ending := clusters.logs[followed[-1]].machine.state.ending) is not None:
             assert ending.into not in followed, "they dissolved in a circle"
             followed.append(ending.into)

@@ -118,7 +118,7 @@ def test_a_plugin_without_rows_ignores_ended_sessions_and_new_levels():
             replica.open().end()
             replica.open(ttl_s=1)
             replica.advance(100)
-        return replica.machine.plan_evictions(1, 0), replica.machine.needed_hold_off_ns()
+        return replica.machine.plan_evictions(1, 0), replica.machine.hold_off.needed_ns()
 
     assert not awake(lazy_after(story, level=levels.OLDEST))
 
@@ -176,7 +176,9 @@ def test_a_failed_upgrade_leaves_the_plugins_that_it_read_usable():
 
 
 def test_unused_plugins_have_their_metrics():
-    assert lazy_after(lambda replica: list(replica.machine.measurements(0))).measured("tauraft_locks_held") == {(): 0}
+    assert lazy_after(lambda replica: list(replica.machine.runner.measurements(0))).measured("tauraft_locks_held") == {
+        (): 0
+    }
 
 
 @pytest.mark.parametrize("command", [Add("n", 1), Forward(encode_message(Add("n", 1)))], ids=["direct", "caught"])
@@ -213,7 +215,7 @@ def test_an_import_that_fails_between_entries_refuses_only_that_request(monkeypa
 
 def test_the_import_of_a_dormant_plugin_does_not_make_its_caller_a_slow_handler(monkeypatch):
     replica, imported = Harness(Forwarder, catalog=BUNDLED), []
-    monitor = replica.machine._runner.monitor = HandlerMonitor(clock_ns=lambda: len(imported) * 10**12)
+    monitor = replica.machine.runner.monitor = HandlerMonitor(clock_ns=lambda: len(imported) * 10**12)
     monkeypatch.setattr(
         "tauraft.server.state_machine.registry.import_late", lambda name: imported.append(name) or import_module(name)
     )

@@ -170,7 +170,7 @@ def test_a_faulty_evictable_is_logged_and_eviction_continues_with_other_plugins(
     for command in (Put("old", bytes(5 * KIB)), *[Enqueue("q", b""), Pop("q")] * 10):
         session.run(command)
     before, logged = notes(replica), list[BaseException]()
-    replica.machine.on_plugin_error = logged.append
+    replica.machine.diagnostics.on_plugin_error = logged.append
     monkeypatch.setattr(Diary, "other", replica.fsm(KeyValue).kv, raising=False)
     monkeypatch.setattr(Diary, "evictable", lambda self, context: records(self))
     assert not is_refused(session, Put("k", bytes(3 * KIB)))
@@ -242,7 +242,7 @@ def test_a_replica_that_loads_snapshots_evicts_the_same_rows(seed: int) -> None:
             restored.restore()
         assert plain_session.run(command).outcome == restored_session.run(command).outcome
     assert plain.machine.row_digests() == restored.machine.row_digests()
-    assert plain.machine.evicted_records > 200 and plain.machine.quota_refusals
+    assert plain.machine.counts.evicted_records > 200 and plain.machine.counts.quota_refusals
 
 
 def test_members_that_disagree_on_keeping_history_cannot_run_the_same_version() -> None:

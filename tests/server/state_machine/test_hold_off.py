@@ -149,7 +149,7 @@ class Desks(FSM, name="acme.desks", version=1):
 def replica() -> Harness:
     bundled = Locks, KeyValue, Queues, Elections, Groups, Once, Partitions, RwLocks, Semaphores, Cron, Gates
     replica = Harness(*bundled, Console, Seats, Rooms, Desks)
-    replica.machine.hold_off(20 * SECOND_NS)
+    replica.machine.hold_off.begin(20 * SECOND_NS)
     return replica
 
 
@@ -273,7 +273,7 @@ def test_a_plugin_with_either_sign_of_holds_gets_no_waiter_during_the_hold_off(s
             del self.waiting[ticket.revision]
 
     replica = Harness(Line)
-    replica.machine.hold_off(SECOND_NS)
+    replica.machine.hold_off.begin(SECOND_NS)
     replica.open().run(LineUp())
     assert not replica.fsm(Line).waiting
     replica.advance(1)
@@ -410,13 +410,13 @@ def test_a_detached_session_waits_too_and_its_retries_share_the_grant(replica: H
 
 
 def test_the_default_hold_off_covers_the_longest_ttl_and_an_earlier_hold_off(replica: Harness) -> None:
-    assert replica.machine.needed_hold_off_ns() == 20 * SECOND_NS
+    assert replica.machine.hold_off.needed_ns() == 20 * SECOND_NS
     replica.advance(10)
-    assert replica.machine.needed_hold_off_ns() == MIN_DEFAULT_NS
+    assert replica.machine.hold_off.needed_ns() == MIN_DEFAULT_NS
     Caller.open(replica.open(ttl_s=40), ttl_s=90)
-    assert replica.machine.needed_hold_off_ns() == 90 * SECOND_NS
+    assert replica.machine.hold_off.needed_ns() == 90 * SECOND_NS
     replica.advance(30)
-    needed_ns = replica.machine.needed_hold_off_ns()
+    needed_ns = replica.machine.hold_off.needed_ns()
     assert needed_ns == 90 * SECOND_NS, "a session may have been renewed after the backup, so its whole TTL counts"
 
 
@@ -427,7 +427,7 @@ def test_a_write_during_the_hold_off_is_in_the_next_snapshot(replica: Harness) -
 
 
 def test_a_hold_off_of_zero_replaces_the_earlier_one(replica: Harness) -> None:
-    replica.machine.hold_off(0)
+    replica.machine.hold_off.begin(0)
     assert replica.open().run(Acquire("lock")).value.token
 
 

@@ -28,7 +28,7 @@ class Scene:
         for _ in range(MAX_WAITS_ENDED + 1):
             revoked.run(Take())
         self.holder.run(RevokeSession(revoked.id))
-        replica.system(Rest("member", ((self.resting.id, 1, replica.machine.revision),)))
+        replica.system(Rest("member", ((self.resting.id, 1, replica.machine.state.revision),)))
         replica.now_ns += 1
 
 
@@ -105,7 +105,7 @@ def test_a_replica_that_has_loaded_a_snapshot_reports_only_checkpoints_that_its_
 
     def next_checkpoint(replica: Harness) -> tuple[int, bytes]:
         replica.advance(1)
-        return replica.machine.checkpoints.answer(0)
+        return replica.machine.answers.checkpoints.answer(0)
 
     assert next_checkpoint(loaded) in (next_checkpoint(source), (0, b""))
     assert next_checkpoint(loaded) == next_checkpoint(source) != (0, b"")

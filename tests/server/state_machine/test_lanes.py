@@ -216,15 +216,15 @@ def test_a_query_sees_no_time_past_a_deadline_and_waits_only_for_durations(house
     alice.run(Auctions.open(MANY))
     before_ns = house.wall_ns
     jump(house)
-    assert house.machine.answer(Auctions.look(), can_wait=True) == before_ns + SECOND_NS - 1
+    assert house.machine.runner.answer(Auctions.look(), can_wait=True) == before_ns + SECOND_NS - 1
     finish(house)
     alice.run(Auctions.open_for(MANY, 1))
     house.now_ns += SECOND_NS
     jump(house, SECOND_NS)
     with pytest.raises(Behind):
-        house.machine.answer(Auctions.look(), can_wait=True)
+        house.machine.runner.answer(Auctions.look(), can_wait=True)
     finish(house)
-    assert house.machine.answer(Auctions.look(), can_wait=True) == house.wall_ns
+    assert house.machine.runner.answer(Auctions.look(), can_wait=True) == house.wall_ns
 
 
 def test_a_pass_continues_in_the_present_after_another_outage(house):

@@ -74,12 +74,12 @@ def test_a_cluster_begins_at_the_level_of_the_first_release_and_only_rises() -> 
 
 def test_a_release_that_lacks_the_level_stops_before_the_entry_that_raises_it_and_refuses_its_snapshots() -> None:
     replica = Harness(Levelled)
-    before = replica.machine.revision
+    before = replica.machine.state.revision
     with pytest.raises(
         PluginMissing, match=rf"at level {levels.NEWEST + 1}.*levels up to {levels.NEWEST}.*install"
     ) as missing:
         raise_to(replica, levels.NEWEST + 1)
-    assert missing.value.package == "tauraft" and replica.machine.revision == before
+    assert missing.value.package == "tauraft" and replica.machine.state.revision == before
     replica.registry.newest_level += 1
     raise_to(replica, levels.NEWEST + 1)
     replica.registry.newest_level -= 1

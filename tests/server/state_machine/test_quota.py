@@ -69,9 +69,9 @@ def use_up_the_reserve(session: SessionOf) -> None:
 def test_a_refused_command_changes_no_row_sets_no_timer_and_answers_no_waiter() -> None:
     replica, session = filled()
     waiting = session.run(Wait())
-    digest, order = replica.machine.tables.digest(), replica.machine.timers.order
+    digest, order = replica.machine.tables.digest(), replica.machine.state.timers.order
     assert is_refused(session, Put("new", b"", 60)) and is_refused(session, Store("new", 0))
-    assert (replica.machine.tables.digest(), replica.machine.timers.order) == (digest, order)
+    assert (replica.machine.tables.digest(), replica.machine.state.timers.order) == (digest, order)
     assert not waiting.is_done
 
 

@@ -161,25 +161,25 @@ def test_timers_with_one_deadline_fire_in_bounded_batches() -> None:
     replica, at_ns = ring_a_crowd(levels.SPREADS_TIMERS, 20 * AT_ONCE + 1)
     later_ns, wall_ns = at_ns + 5 * SECOND_NS, replica.wall_ns
     for _ in range(21):
-        replica.now_ns, _ = replica.machine.timers.hold_back(later_ns, wall_ns)
-        assert not replica.machine.timers.has_backlog(replica.now_ns, wall_ns)
+        replica.now_ns, _ = replica.machine.state.timers.hold_back(later_ns, wall_ns)
+        assert not replica.machine.state.timers.has_backlog(replica.now_ns, wall_ns)
         replica.system(Tick())
     rung = Counter(replica.fsm(Bells).rung.values())
     assert sorted(rung.values()) == [1, *[AT_ONCE] * 20]
-    assert replica.machine.timers.hold_back(later_ns, wall_ns) == (later_ns, wall_ns)
+    assert replica.machine.state.timers.hold_back(later_ns, wall_ns) == (later_ns, wall_ns)
 
 
 def test_timers_with_one_deadline_are_not_spread_at_level_1() -> None:
     replica, at_ns = ring_a_crowd(1, 3 * AT_ONCE)
     assert {deadline for deadline, _ in replica.machine.system.timers if deadline < 10 * SECOND_NS} == {at_ns}
-    assert replica.machine.timers.hold_back(at_ns + SECOND_NS, replica.wall_ns)[0] == at_ns, (
+    assert replica.machine.state.timers.hold_back(at_ns + SECOND_NS, replica.wall_ns)[0] == at_ns, (
         "they are reached all the same"
     )
 
 
 def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:
     replica, at_ns = ring_a_crowd(levels.SPREADS_TIMERS, 4 * AT_ONCE)
-    timers = replica.machine.timers
+    timers = replica.machine.state.timers
 
     def place_of(key: str) -> int:
         place = replica.machine.system.timer_places.get(("acme.bells", key))
@@ -189,9 +189,9 @@ def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:
     assert [place_of(str(number)) for number in (0, AT_ONCE - 1, AT_ONCE, 4 * AT_ONCE - 1)] == [0, 0, 1, 3]
 
     def schedule(key: str) -> int:
-        replica.machine._runner.in_own_scope(lambda: timers.schedule("acme.bells", key, at_ns, b""))
+        replica.machine.runner.in_own_scope(lambda: timers.schedule("acme.bells", key, at_ns, b""))
         return place_of(key)
 
     assert schedule("late") == 4
-    replica.machine._runner.in_own_scope(lambda: timers.cancel("acme.bells", "0"))
+    replica.machine.runner.in_own_scope(lambda: timers.cancel("acme.bells", "0"))
     assert schedule("later") == 0

@@ -79,7 +79,9 @@ class CronPrograms:
             cluster.cron(spec, name=name, on_failure=on_failure, **options)(function)
 
     def _has_limits(self) -> bool:
-        return any(node.replica is not None and node.replica.machine.level >= LATE_LEVEL for node in self._world.nodes)
+        return any(
+            node.replica is not None and node.replica.machine.state.level >= LATE_LEVEL for node in self._world.nodes
+        )
 
     async def _run(self, function: str, tick: AsyncTick, random: Random) -> None:
         try:
@@ -156,10 +158,10 @@ class CronPrograms:
         leader = await self._world.wait_for_leader()
         assert leader.replica is not None
         machine = leader.replica.machine
-        last = machine.revision
+        last = machine.state.revision
 
         def left() -> list[object]:
-            cron: Any = machine._runner.wake(CRON)
+            cron: Any = machine.runner.wake(CRON)
             ticks = [key for key in (*cron.pending, *cron.live) if key[1] <= last and key[0] in (*PLAIN, *STORED)]
             return ticks + [one for at, one in cron.notices.items() if at <= last and one.job in (*PLAIN, *STORED)]
 

@@ -407,7 +407,7 @@ class Nemesis:
     async def _squeeze_quota(self) -> None:
         """Set the quota to about the size of the state. In half of the cases, it stays so during the next faults."""
         replica = self._leader().replica
-        if replica is None or replica.machine.level < levels.HAS_QUOTA:  # a new cluster begins at level 1
+        if replica is None or replica.machine.state.level < levels.HAS_QUOTA:  # a new cluster begins at level 1
             return
         self._has_set_quota = True
         size_bytes = max(1, replica.machine.tables.size_bytes() + self._random.randrange(-2_000, 4_000))

@@ -85,7 +85,7 @@ class DetachedCaller:
 
     async def use_one_session(self) -> None:
         leader = self._workload.world.leader
-        if leader is None or leader.replica is None or leader.replica.machine.level < levels.DELEGATES:
+        if leader is None or leader.replica is None or leader.replica.machine.state.level < levels.DELEGATES:
             await trio.sleep(0.5)
             return
         ttl_s, key = self._random.choice((5, 20)), self._random.randbytes(16)

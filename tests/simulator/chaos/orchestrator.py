@@ -476,7 +476,7 @@ class Orchestrator(Nemesis):
 
     def _has_recovered(self) -> bool:
         """Return whether the cluster grants holds, and tolerates a failure if it has enough pods for that."""
-        is_held_off = any(pod.replica and pod.replica.machine.hold_off_ends_ns for pod in self._pods)
+        is_held_off = any(pod.replica and pod.replica.machine.hold_off.ends_ns for pod in self._pods)
         return not is_held_off and (len(self._pods) < 3 or self._tolerates_a_failure())
 
     # Faults.

@@ -41,7 +41,7 @@ async def _drain_one_queue(workload: Workload, cluster: AsyncClient, random: Ran
             raise AssertionError(f"{otherwise}, in {queue.name} with the items {list(expected)} left")
 
     def is_held_off() -> bool:
-        return any(node.replica and node.replica.machine.hold_off_ends_ns for node in workload.world.nodes)
+        return any(node.replica and node.replica.machine.hold_off.ends_ns for node in workload.world.nodes)
 
     for id in expected:
         await queue.put(b"", id=id, group="all")

@@ -70,7 +70,7 @@ class Recoverer:
             await new_cluster.apply_whole_log(machine, log, mover(), folder, progress)
         await node.lose_disk()
         node.make_folder(world.namespace)
-        me, floor = _member(node), choose_floor(machine.revision, node.clock.wall_ns(), machine.wall_ns)
+        me, floor = _member(node), choose_floor(machine.state.revision, node.clock.wall_ns(), machine.state.wall_ns)
         await new_cluster.write_first_state(new_cluster.OldState(machine, ""), me, floor.revision, mover(), make_log)
         world.clusters[world.namespace] = self._successor, (me,)
         save_member(node.disk, folder, world.founding_record(node, world.namespace))
@@ -97,7 +97,7 @@ class LostMajority:
         survivors = await self._lose_majority(world)
         with trio.fail_after(ACCEPTED_WITHIN_S):
             chosen = await self._find_accepting(survivors)
-        self._applied = max(node.replica.machine.revision for node in survivors if node.replica is not None)
+        self._applied = max(node.replica.machine.state.revision for node in survivors if node.replica is not None)
         await chosen.node.kill()
         await chosen.run()
         for node in survivors:

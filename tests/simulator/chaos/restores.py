@@ -81,7 +81,7 @@ class Backup:
         left_s = await new_cluster.write_first_state(
             new_cluster.OldState(machine, ""),
             everybody[0],
-            choose_floor(machine.revision, node.clock.wall_ns(), machine.wall_ns).revision,
+            choose_floor(machine.state.revision, node.clock.wall_ns(), machine.state.wall_ns).revision,
             SnapshotMover(SnapshotStore(f"{folder}/snapshots", files=node.disk), node.clock, run_at_once),
             partial(SegmentLog, f"{folder}/log", files=node.disk, segment_bytes=world.segment_bytes),
         )

@@ -193,7 +193,7 @@ async def _story(
             await rollouts.begin_next_migration()
         old = (await world.wait_for_leader()).replica
         assert old is not None
-        leave_a_holder_behind(workloads[0], old.machine.revision + 1)
+        leave_a_holder_behind(workloads[0], old.machine.state.revision + 1)
         await backup.restore(world)
         await nemesis.admit_all()
         if isinstance(backup, AutomaticBackups | LostMajority):
@@ -210,7 +210,9 @@ async def _story(
     assert leader.replica is not None
     machine, main = leader.replica.machine, workloads[0]
     histories = [workload.history.operations for workload in workloads]
-    trace = hashlib.sha256(repr((histories, machine.tables.digest(), machine.revision, trio.current_time())).encode())
+    trace = hashlib.sha256(
+        repr((histories, machine.tables.digest(), machine.state.revision, trio.current_time())).encode()
+    )
     holds = main.exclusion.holds + main.checks.holds
     return Outcome(main.acknowledged, main.counted, holds, tuple(nemesis.done), trace.hexdigest(), {})
 
@@ -223,7 +225,7 @@ async def _torment_restored(nemesis: Nemesis, rollouts: Rollouts | None) -> None
     with nemesis.resting():
         if rollouts is not None:
             await rollouts.migrate_as_hold_off_ends()
-        while any(node.replica and node.replica.machine.hold_off_ends_ns for node in nemesis.world.nodes):
+        while any(node.replica and node.replica.machine.hold_off.ends_ns for node in nemesis.world.nodes):
             await trio.sleep(0.5)
 
 

@@ -92,7 +92,7 @@ async def test_a_sole_member_refuses_to_replay_an_edited_migration(world, edited
 async def test_a_member_that_replays_an_edited_migration_fetches_the_leaders_state(world):
     node = await upgrade_and_cut_power(world)
     await restart_with(node, (TallyV1, OtherRows))
-    assert dict(node.replica.machine._fsms[NAME].sums) == {"a": 10}
+    assert dict(node.replica.machine.state.fsms[NAME].sums) == {"a": 10}
 
 
 async def test_only_the_leader_makes_the_calls_that_a_plugin_has_missed_until_its_new_version(world):
@@ -106,12 +106,12 @@ async def test_only_the_leader_makes_the_calls_that_a_plugin_has_missed_until_it
 
     def ask(machine):
         with suppress(PluginSuspended):
-            seen.append(machine.answer(Guests.gone()))
+            seen.append(machine.runner.answer(Guests.gone()))
 
     for node in world.nodes:
         await restart_with(node, [Guests, MendedGuests])
-        node.replica.machine.on_changes.append(lambda frames, machine=node.replica.machine: ask(machine))
+        node.replica.machine.listeners.on_changes.append(lambda frames, machine=node.replica.machine: ask(machine))
     machines = [node.replica.machine for node in world.nodes]
-    await world.wait_until(lambda: all(one._fsms[name].farewells for one in machines))
-    assert len({tuple(one._fsms[name].farewells.items()) for one in machines}) == 1
+    await world.wait_until(lambda: all(one.state.fsms[name].farewells for one in machines))
+    assert len({tuple(one.state.fsms[name].farewells.items()) for one in machines}) == 1
     assert set(seen) == {1}

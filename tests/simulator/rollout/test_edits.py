@@ -133,9 +133,9 @@ async def test_an_overdue_timer_waits_until_the_cluster_has_accepted_the_new_dec
     node.start()
     await world.wait_until(lambda: node.is_up)
     replica = node.replica
-    replica.machine.on_changes.append(
+    replica.machine.listeners.on_changes.append(
         lambda frames: (
-            replica.machine._fsms[NAME].reminded
+            replica.machine.state.fsms[NAME].reminded
             and stored.append(unpack_bytes(replica.machine.system.schemas[NAME].schema))
         )
     )

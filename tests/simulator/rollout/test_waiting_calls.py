@@ -89,10 +89,10 @@ async def test_a_command_that_was_forwarded_before_an_old_member_took_over_is_wi
             await put_in_the_lead(world, leader)
 
         tasks.start_soon(hand_over)
-        before = canary.replica.machine.revision
+        before = canary.replica.machine.state.revision
         with pytest.raises(PluginOutdated, match="had no effect"):
             await client.submit(New.discount("a"), 3)
-        assert canary.replica.machine.revision == before + 1, "only the log can show that it has not run"
+        assert canary.replica.machine.state.revision == before + 1, "only the log can show that it has not run"
 
 
 @pytest.mark.parametrize(

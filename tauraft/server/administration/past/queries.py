@@ -67,7 +67,7 @@ class Queries:
         if waited.cancelled_caught:
             raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
         machine = self._replica.machine
-        behind = machine.lanes.behind(machine.wall_ns, machine.data_ns)
+        behind = machine.state.lanes.behind(machine.state.wall_ns, machine.state.data_ns)
         await wait_for_timers(self._replica, behind, waited.deadline - trio.current_time())
 
     async def _run_here(

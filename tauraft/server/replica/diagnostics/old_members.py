@@ -17,9 +17,9 @@ def start_obstacle(replica: Replica) -> str:
     """Return why no program may start on this member yet, or "" if programs may start."""
     machine, offers = replica.machine, replica.upgrades.offers
     # At the previous release's level, an older member has stopped applying, and cannot lead.
-    if machine.level >= levels.PREVIOUS or replica.upkeep.offered_level < LOWEST_LEVEL:
+    if machine.state.level >= levels.PREVIOUS or replica.upkeep.offered_level < LOWEST_LEVEL:
         return ""
-    is_too_low = machine.level < LOWEST_LEVEL
+    is_too_low = machine.state.level < LOWEST_LEVEL
     old = [
         name_of(replica, member)
         for member in sorted(replica.raft.membership.all_members() - {replica.me})
@@ -28,10 +28,12 @@ def start_obstacle(replica: Replica) -> str:
     ]
     if old:
         return (
-            f"the cluster is at level {machine.level}, and these members run a tauraft that is too old, or have a "
+            f"the cluster is at level {machine.state.level}, and these members run a tauraft that is too old, or have a "
             f"max_level below {LOWEST_LEVEL}: {', '.join(old)}. {UPGRADE_STEP}"
         )
-    return f"the cluster is at level {machine.level}, and its leader has not raised that yet" if is_too_low else ""
+    return (
+        f"the cluster is at level {machine.state.level}, and its leader has not raised that yet" if is_too_low else ""
+    )
 
 
 def _is_too_old(row: ReplicaRow, registry: Registry) -> bool:

@@ -54,7 +54,7 @@ class Absences:
 
     def commands(self) -> list[NoteAbsence]:
         """Return the commands that bring the records up to date with the last ``look``."""
-        return self._due if self._machine.level >= levels.NOTES_ABSENCES else []
+        return self._due if self._machine.state.level >= levels.NOTES_ABSENCES else []
 
     def look(self, health: Mapping[Member, ObservedHealth], now_ns: int) -> None:
         """Update the durations from the members' present ``health``."""

@@ -60,7 +60,7 @@ class Migrator:
         try:
             if (portion := conversion.next_portion()) is not None:
                 self._proposed = raft.term, replica.proposer.propose_alone(portion)
-            elif not replica.upgrades.offers.is_declined((machine.paused, row.version, row.digest)):
+            elif not replica.upgrades.offers.is_declined((machine.state.paused, row.version, row.digest)):
                 if raft.last_index > machine.applied_index:
                     return True
                 return self._switch(row)
@@ -86,7 +86,7 @@ class Migrator:
                 self._waiting, self.due_ns = entry, replica.clock_ns() + RETRY_NS
                 return True
             command = Activate(
-                machine.paused, row.version, row.digest, row.package, row.trial, machine.conversion.rehearsed
+                machine.state.paused, row.version, row.digest, row.package, row.trial, machine.conversion.rehearsed
             )
             self._proposed = self._raft.term, replica.proposer.propose_alone(command)
         return False

@@ -91,7 +91,7 @@ class Offers:
         members = self._raft.membership.all_members()
         if self._is_new:
             members -= {learner for learner in members - self.voters if self.row_of(learner) is None}
-        rows = self._announcements(members, may_skip_silent=has_waited and self._machine.level < LOWEST_LEVEL)
+        rows = self._announcements(members, may_skip_silent=has_waited and self._machine.state.level < LOWEST_LEVEL)
         return min((levels.newest_of(row.supported) for row in rows), default=levels.OLDEST)
 
     def members_below(self, level: int) -> list[Member]:
@@ -124,7 +124,11 @@ class Offers:
         return list(rows.values()) if len(rows) == len(members) or (may_skip_silent and has_majority) else []
 
     def _old_and_dead(self) -> frozenset[Member]:
-        dead = self._absences.dead_for(SILENT_NS) if self._raft.is_leader and self._machine.level < LOWEST_LEVEL else ()
+        dead = (
+            self._absences.dead_for(SILENT_NS)
+            if self._raft.is_leader and self._machine.state.level < LOWEST_LEVEL
+            else ()
+        )
         return frozenset(
             one for one in dead if (row := self.row_of(one)) and levels.newest_of(row.supported) < LOWEST_LEVEL
         )

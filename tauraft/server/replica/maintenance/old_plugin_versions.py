@@ -58,7 +58,7 @@ class OldVersions:
         self._generation = self._machine.generation
         self._rows: list[object] = []  # the system rows from which the next two attributes were derived
         self._versions = versions_of(self._machine)
-        self._level = self._machine.level
+        self._level = self._machine.state.level
         self._failures = self._failed_trials()
         # The last entry that may need old code of each plugin. ``SYSTEM`` stands for the entries below level 8.
         self._needed_through: dict[str, Index] = {}
@@ -94,9 +94,9 @@ class OldVersions:
         versions, failures = versions_of(machine), self._failed_trials()
         changed = {name for name, version in versions.items() if self._versions.get(name, version) != version}
         changed |= {name for name, _ in failures - self._failures}
-        if self._versions and self._level < levels.LOGS_EFFECTS <= machine.level:
+        if self._versions and self._level < levels.LOGS_EFFECTS <= machine.state.level:
             changed.add(SYSTEM)
-        self._level = machine.level
+        self._level = machine.state.level
         if machine.generation != self._generation:  # a snapshot has replaced entries that this replica never applied
             changed |= {name for name, version in versions.items() if version != 1 and name not in self._versions}
             changed |= set(system.trials)

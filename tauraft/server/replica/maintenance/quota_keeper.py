@@ -73,10 +73,10 @@ class QuotaKeeper:
         looked_at = machine.applied_index, raft.is_leader, memory
         if looked_at == self._none_due_at or machine.applied_term != raft.term:
             return []
-        self._is_new_cluster |= raft.is_leader and not machine.has_data
+        self._is_new_cluster |= raft.is_leader and not machine.state.has_data
         self._log_usage()
         due: list[Message[Any]] = []
-        if machine.level >= levels.HAS_QUOTA:
+        if machine.state.level >= levels.HAS_QUOTA:
             due += self._due_report(memory)
             due += [*self._due_adaptation(), *self._due_eviction()] if raft.is_leader else []
         self._seen_memory, self._is_pending = memory, bool(due) or self._fewer_since_ns is not None
@@ -98,7 +98,7 @@ class QuotaKeeper:
         return (
             self._is_new_cluster
             and machine.system.quota is None
-            and machine.level >= levels.HAS_QUOTA
+            and machine.state.level >= levels.HAS_QUOTA
             and bool(self.capacities())
         )
 
@@ -178,7 +178,7 @@ class QuotaKeeper:
 
     def _is_dead(self, member: Member) -> bool:
         since_ns = self._machine.system.absent_since_ns(member.peer_id, member.incarnation)
-        return since_ns is not None and self._machine.now_ns - since_ns >= replacement.DEAD_AFTER_NS
+        return since_ns is not None and self._machine.state.now_ns - since_ns >= replacement.DEAD_AFTER_NS
 
     def is_too_small(self, learner: Member) -> bool:
         """Return whether ``learner`` cannot safely hold the state, and also has less memory than every voter."""

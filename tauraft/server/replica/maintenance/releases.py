@@ -101,7 +101,9 @@ class Releases:
     def _is_compared(self, name: str) -> bool:
         active = self._machine.system.manifest.get(name)
         return (
-            is_editable(name, self._machine.level) and active is not None and self._registry.has(name, active.version)
+            is_editable(name, self._machine.state.level)
+            and active is not None
+            and self._registry.has(name, active.version)
         )
 
     def _schema_of(self, member: Member, name: str) -> bytes:

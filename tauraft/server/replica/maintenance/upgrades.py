@@ -56,12 +56,12 @@ class Upgrades:
         - A trial failed before this process started, so the cause may have been fixed since.
         """
         machine = self._machine
-        if machine.is_discarded:
+        if machine.state.is_discarded:
             return  # The snapshot that is being loaded has the staged tables, and the current trials.
         for name, trial in machine.system.trials.items():
-            if name == machine.paused and (machine.conversion.objection or machine.conversion.lacks_rows):
+            if name == machine.state.paused and (machine.conversion.objection or machine.conversion.lacks_rows):
                 yield _ending(name, trial, machine.conversion.objection)
-            if name == machine.paused or (name, trial.version, trial.digest) not in self.offers.own():
+            if name == machine.state.paused or (name, trial.version, trial.digest) not in self.offers.own():
                 continue
             has_said = any(Member(one.peer_id, one.incarnation) == self._me for one in trial.results)
             result = self._trials.result(name, trial.number)
@@ -90,7 +90,7 @@ class Upgrades:
         system, agreed = self._machine.system, self.offers.agreed(has_waited)
         self._retrials = {name: row for name, row in self._retrials.items() if name in agreed}
         steps = {name: self._next_step(name, versions, ticks) for name, versions in agreed.items()}
-        for name, trial in system.trials.items() if self._machine.level >= levels.ROLLS_BACK else ():
+        for name, trial in system.trials.items() if self._machine.state.level >= levels.ROLLS_BACK else ():
             if name in system.manifest and self.offers.is_declined((name, trial.version, trial.digest)):
                 steps[name] = _ending(name, trial)
         return [step for step in steps.values() if step is not None]
@@ -107,7 +107,7 @@ class Upgrades:
         versions = versions[-1:] if active is None else versions
         if trial is not None and self._tried_under.get(name, (0,))[0] != trial.number:
             self._tried_under[name] = trial.number, self._conditions()
-        if active is not None and machine.paused:
+        if active is not None and machine.state.paused:
             return None
         if trial is None or (trial.version, trial.digest) not in versions:
             return self._activation(name, *versions[0]) if active is None else TryVersion(name, *versions[0])
@@ -126,7 +126,7 @@ class Upgrades:
         return Activate(name, version, digest, self._registry.package_of(name, version))
 
     def _migration(self, name: str, trial: Trial) -> Activate | BeginMigration:
-        if self._machine.level < levels.ROLLS_BACK:
+        if self._machine.state.level < levels.ROLLS_BACK:
             return self._activation(name, trial.version, trial.digest)
         handles_ends = bool(self._registry.class_of(name, trial.version).session_ended_handlers())
         return BeginMigration(name, trial.number, self._registry.package_of(name, trial.version), handles_ends)

@@ -45,16 +45,16 @@ class LaneWatch:
     def look(self, monotonic_ns: int) -> list[str]:
         """Return the plugins that have not gained on the clock for seconds, even without their commands."""
         machine = self._machine
-        wall_ns, data_ns = machine.wall_ns, machine.data_ns
+        wall_ns, data_ns = machine.state.wall_ns, machine.state.data_ns
         known = self._lanes if abs(wall_ns - self._wall_ns) <= GAP_NS else {}  # an outage is not the plugin's fault
         self._lanes, self._wall_ns, endless = {}, wall_ns, []
         for name in machine.system.passes.rows:
-            progress = self._lanes[name] = known.get(name) or _Progress(machine.timers.order)
-            first = machine.lanes.first(name, wall_ns, data_ns)
+            progress = self._lanes[name] = known.get(name) or _Progress(machine.state.timers.order)
+            first = machine.state.lanes.first(name, wall_ns, data_ns)
             if first is None or first.order <= progress.order:
                 continue
-            progress.order, lag_ns = machine.timers.order, wall_ns - first.wall_ns
-            is_few = lag_ns <= MAX_LAG_OF_FEW_NS and machine.timers.count_of(name) <= AT_ONCE
+            progress.order, lag_ns = machine.state.timers.order, wall_ns - first.wall_ns
+            is_few = lag_ns <= MAX_LAG_OF_FEW_NS and machine.state.timers.count_of(name) <= AT_ONCE
             # A small lag is only the length of a round, which varies by chance.
             noise_ns = 0 if lag_ns > GAP_NS else (monotonic_ns - progress.gained_at_ns) // 10
             if progress.least_lag_ns is None or lag_ns < progress.least_lag_ns - noise_ns or is_few:

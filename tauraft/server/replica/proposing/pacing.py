@@ -49,7 +49,7 @@ class Pacing:
     ) -> None:
         self._raft, self._machine, self._clock, self._cluster_clock = raft, machine, clock, cluster_clock
         self._queue, self._suspend, self._read_lag_ns = queue, suspend, int(timing.read_lag_s * SECOND_NS)
-        self.slow, self.gap = SlowEntries(machine.timers), Gap(machine)
+        self.slow, self.gap = SlowEntries(machine.state.timers), Gap(machine)
         self.is_settled = False  # False while the leader may be about to raise the level
         self.is_wall_held = False  # whether due timers limited the `wall` of the last timestamp
         self.inherited = LogEnd((), 0, 0)
@@ -59,7 +59,7 @@ class Pacing:
         self._is_now_held = False
         self._affordable = MOST_AT_ONCE  # about how many of the recent timers fire within ``PORTION_NS``
         self._warns_ns = 0  # the earliest time for the next warning about a bundled plugin's backlog
-        cluster_clock.next_deadline_ns, cluster_clock.on_heard = machine.timers.next_shared_ns, self._stops.heard
+        cluster_clock.next_deadline_ns, cluster_clock.on_heard = machine.state.timers.next_shared_ns, self._stops.heard
 
     def begin_term(self, log_end: LogEnd) -> None:
         self.gap, self.is_settled, self.inherited = Gap(self._machine), False, log_end
@@ -110,19 +110,19 @@ class Pacing:
         boottime_ns, machine = self._clock.boottime_ns(), self._machine
         if not self._knows_time(boottime_ns):
             return False
-        if machine.level < levels.HAS_LANES:
+        if machine.state.level < levels.HAS_LANES:
             return True
         now_ns, wall_ns = self._cluster_clock.read()
         self._stops.count(now_ns, wall_ns, boottime_ns)
         if self._stops.total_ns - machine.system.stopped_ns > self._read_lag_ns:
             return False
         # After a restart, a step of the wall clock since the last entry would count as a part of the stop.
-        return abs(wall_ns - now_ns - (machine.wall_ns - machine.now_ns)) <= WALL_BOUND_NS
+        return abs(wall_ns - now_ns - (machine.state.wall_ns - machine.state.now_ns)) <= WALL_BOUND_NS
 
     def _knows_time(self, boottime_ns: int) -> bool:
         machine = self._machine
         return machine.applied_term == self._raft.term and (
-            machine.level < levels.HAS_LANES or self._cluster_clock.knows_wall_at(boottime_ns)
+            machine.state.level < levels.HAS_LANES or self._cluster_clock.knows_wall_at(boottime_ns)
         )
 
     def _at_once(self) -> int:
@@ -135,15 +135,15 @@ class Pacing:
         machine, system = self._machine, self._machine.system
         held_now_ns, held_wall_ns = now_ns, wall_ns
         if len(system.timers.rows) + len(system.wall_timers.rows) > AT_ONCE:
-            held_now_ns, held_wall_ns = machine.timers.hold_back(now_ns, wall_ns, self._at_once())
+            held_now_ns, held_wall_ns = machine.state.timers.hold_back(now_ns, wall_ns, self._at_once())
         self._is_now_held, self.is_wall_held = held_now_ns < now_ns, held_wall_ns < wall_ns
         if self.slow.stopped_at_ns is not None:
             held_now_ns = self.slow.hold_back(held_now_ns)
-        if machine.level >= levels.HAS_LANES:
+        if machine.state.level >= levels.HAS_LANES:
             self.gap.end_ns = 0
             return held_now_ns, wall_ns
         self.gap.look(wall_ns, is_held_back=self.is_wall_held)
-        if self.gap.end_ns and (machine.level >= levels.CATCHES_UP or not self.is_settled):
+        if self.gap.end_ns and (machine.state.level >= levels.CATCHES_UP or not self.is_settled):
             return held_now_ns, 0
         return held_now_ns, held_wall_ns
 
@@ -162,11 +162,11 @@ class Pacing:
             (False, self._is_now_held, now_ns, (now_ns, -1)),
             (True, self.is_wall_held, wall_ns, (-1, wall_ns)),
         ):
-            if not is_held and not machine.timers.has_backlog(*clocks_ns):
+            if not is_held and not machine.state.timers.has_backlog(*clocks_ns):
                 self._backlogs.pop(is_wall, None)
                 continue
             if is_wall not in self._backlogs:
-                self._backlogs[is_wall] = Backlog(machine.timers, monotonic_ns, is_wall=is_wall)
+                self._backlogs[is_wall] = Backlog(machine.state.timers, monotonic_ns, is_wall=is_wall)
             name = self._backlogs[is_wall].count(clock_ns, monotonic_ns)
             if name and is_wall and is_bundled(name):
                 self.gap.give_up_backlog()
@@ -179,7 +179,7 @@ class Pacing:
 
     def end_backlogs(self) -> None:
         """Let all commands pass again. Call this when no timer is due."""
-        if self._backlogs or self._queue.closed or self._machine.present.of(BUNDLED):
+        if self._backlogs or self._queue.closed or self._machine.state.present.of(BUNDLED):
             self._backlogs.clear()
             self._queue.closed = self.gap.waiting_plugins()
         self._lanes.clear()

@@ -58,7 +58,7 @@ class Stops:
         data_ns = now_ns + self.total_ns
         by_boot_ns, by_wall_ns = boottime_ns - data_ns - self._boot_lag_ns, wall_ns - data_ns - self._wall_lag_ns
         if by_boot_ns > NOISE_NS:
-            missed_ns = max(0, min(by_boot_ns, by_wall_ns)) if machine.level >= levels.HAS_LANES else 0
+            missed_ns = max(0, min(by_boot_ns, by_wall_ns)) if machine.state.level >= levels.HAS_LANES else 0
             self.total_ns += missed_ns
             self._boot_lag_ns += by_boot_ns - missed_ns
         elif not -WALL_BOUND_NS <= by_wall_ns <= WALL_BOUND_NS:
@@ -67,13 +67,15 @@ class Stops:
     def _count_election(self, term: int, last_term: int, now_ns: int, wall_ns: int, boottime_ns: int) -> None:
         machine = self._machine
         data_ns = now_ns + machine.system.stopped_ns
-        missed_ns = (wall_ns - data_ns) - (machine.present_ns - machine.data_ns) if machine.wall_ns else 0
+        missed_ns = (
+            (wall_ns - data_ns) - (machine.state.present_ns - machine.state.data_ns) if machine.state.wall_ns else 0
+        )
         # A leader that has written no timestamp may not have counted the stop before its own term.
         self._earlier.append((self._term, self._boot_lag_ns))
         lags_ns = [lag_ns for of_term, lag_ns in self._earlier if 0 < of_term <= last_term]
         if lags_ns and self._has_logged_earlier_stops(now_ns):
             missed_ns = min(missed_ns, boottime_ns - data_ns - lags_ns[-1])
-        missed_ns = missed_ns if missed_ns > NOISE_NS and machine.level >= levels.HAS_LANES else 0
+        missed_ns = missed_ns if missed_ns > NOISE_NS and machine.state.level >= levels.HAS_LANES else 0
         self.total_ns, self._term, self._new_term = machine.system.stopped_ns + missed_ns, term, None
         self._boot_lag_ns, self._wall_lag_ns = boottime_ns - data_ns - missed_ns, wall_ns - data_ns - missed_ns
 
@@ -83,4 +85,4 @@ class Stops:
         That leader may have outlasted a stop of the others, and died before it could log the stop. A later timestamp
         rules that out. So does a time that has advanced further than it can without a quorum.
         """
-        return self._machine.now_ns > self._first_heard_ns or now_ns > self._first_heard_ns + 2 * self._pause_ns
+        return self._machine.state.now_ns > self._first_heard_ns or now_ns > self._first_heard_ns + 2 * self._pause_ns

@@ -64,9 +64,9 @@ class _Applied:
         return cls(
             machine.generation,
             machine.applied_index,
-            machine.revision,
-            machine.applied_bytes,
-            machine.changed_rows,
+            machine.state.revision,
+            machine.counts.applied_bytes,
+            machine.counts.changed_rows,
             cost,
         )
 
@@ -78,9 +78,10 @@ class _Applied:
         """
         entries = machine.applied_index - self.index
         commands = max(
-            machine.revision - self.revision, (machine.changed_rows - self.changed_rows) // CHANGES_A_COMMAND
+            machine.state.revision - self.revision,
+            (machine.counts.changed_rows - self.changed_rows) // CHANGES_A_COMMAND,
         )
-        return entries + commands + (machine.applied_bytes - self.size_bytes) // COMMAND_BYTES
+        return entries + commands + (machine.counts.applied_bytes - self.size_bytes) // COMMAND_BYTES
 
 
 class Compaction:

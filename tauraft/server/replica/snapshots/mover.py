@@ -299,7 +299,7 @@ class SnapshotMover:
         progress: Progress | None,
     ) -> Manifest:
         await self._fold_digest(machine)
-        if machine.is_discarded:
+        if machine.state.is_discarded:
             raise SnapshotNotFound(_ABANDONED)
         if refusal := condition_of(troubles_of_state(machine)).snapshot_refusal:
             await trio.sleep(ABANDON_PAUSE_S)
@@ -310,7 +310,7 @@ class SnapshotMover:
         except BaseException:
             view.close()  # an open view keeps a copy of each row that changes
             raise
-        row_count = sum(map(len, machine.tables)) + len(machine.sessions) + len(machine.requests.records)
+        row_count = sum(map(len, machine.tables)) + len(machine.sessions) + len(machine.state.requests.records)
         written = hashes = 0
         gathered: deque[tuple[str, Any, Any]] = deque()
 

@@ -59,22 +59,22 @@ def is_replaced_by_local_index(table: str, level: int) -> bool:
 
 def make_indexes_local(runner: Runner) -> list[Table[Any, Any]]:
     """Replace the stored indexes when the cluster level rises to 8, and return the tables of their entries."""
-    tables, sizes = runner.tables, Counter[str]()
+    tables, sizes = runner.state.tables, Counter[str]()
     tables.fold(tables.stale_rows)
-    dropped = {table.name: table for table in tables if is_replaced_by_local_index(table.name, runner.level)}
+    dropped = {table.name: table for table in tables if is_replaced_by_local_index(table.name, runner.state.level)}
     for table in dropped.values():
         sizes[table.owner] += table.size_bytes
     tables.consist_of([table for table in tables if table.name not in dropped])
-    for index in local_indexes([with_indexes_of_level(fsm, runner.level) for fsm in runner.fsms.values()]):
+    for index in local_indexes([with_indexes_of_level(fsm, runner.state.level) for fsm in runner.state.fsms.values()]):
         index.build(index.table.rows, tables.report_progress)
-    runner.in_own_scope(partial(runner.system.index_sizes.update, sorted((+sizes).items())))
-    runner.count_index_sizes()
+    runner.in_own_scope(partial(runner.state.system.index_sizes.update, sorted((+sizes).items())))
+    runner.state.count_index_sizes()
     return list(dropped.values())
 
 
 def log_index_sizes(runner: Runner, third_party: Iterable[FSM]) -> None:
     """Update the logged sizes that have drifted. Call this only while the leader prepares an entry."""
-    logged = runner.system.index_sizes
+    logged = runner.state.system.index_sizes
     for fsm in third_party:
         size_bytes = 0
         for index in own_indexes(fsm).values():

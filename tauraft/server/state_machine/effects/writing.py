@@ -28,6 +28,7 @@ class EffectsWriter:
 
     def __init__(self, runner: Runner, answers: Answers, session_runner: SessionRunner) -> None:
         self._runner, self._answers, self._session_runner = runner, answers, session_runner
+        self._state = runner.state
         self._fits = True
 
     def write(self, batch: Batch) -> bool:
@@ -35,7 +36,7 @@ class EffectsWriter:
 
         If not, as much as possible is written all the same, because a recovery has no better state to fetch.
         """
-        runner, pieces = self._runner, self._runner.system.pieces
+        runner, pieces = self._runner, self._state.system.pieces
         self._answers.outcomes, self._session_runner.events, runner.changes = [], [], []
         runner.log_lines.clear()
         self._fits = True
@@ -53,7 +54,7 @@ class EffectsWriter:
         runner, start = self._runner, effects.start
         tables = list(map(self._table_named, effects.tables))
         origins = [(session, command, sender and Sender(*sender)) for command, session, sender in effects.origins]
-        self._fits = start == runner.revision
+        self._fits = start == runner.state.revision
         _, now_ns, last_wall_ns, *_ = effects.counters
         for revision, first, wall_ns, origin, rows in effects.frames:
             session, command, sender = origins[origin]
@@ -65,12 +66,12 @@ class EffectsWriter:
                 )  # fmt: skip
         if effects.rows:
             self._write_rows(effects.rows, tables)
-            runner.tables.hidden_rows += len(effects.rows)
-        runner.set_counters(effects.counters)
+            runner.state.tables.hidden_rows += len(effects.rows)
+        runner.state.set_counters(effects.counters)
         for change in effects.sessions:
-            self._fits &= write_change(runner.sessions, change)
+            self._fits &= write_change(runner.state.sessions, change)
         for key, record in effects.requests:
-            self._answers.requests.put(key, record and Record.decode(key, record))
+            self._state.requests.put(key, record and Record.decode(key, record))
         self._report(effects)
 
     def _write_rows(self, rows: Sequence[EncodedRow], tables: Sequence[Table[Any, Any]]) -> list[Change]:
@@ -97,28 +98,28 @@ class EffectsWriter:
         return changes
 
     def _table_named(self, name: str) -> Table[Any, Any]:
-        runner = self._runner
-        if (table := runner.tables.find(name)) is not None:
+        runner, state = self._runner, self._state
+        if (table := state.tables.find(name)) is not None:
             return table
         owner = name.rpartition("/")[0]
-        if runner.wake(owner) is None or (is_bundled(owner) and runner.tables.find(name) is None):
+        if runner.wake(owner) is None or (is_bundled(owner) and state.tables.find(name) is None):
             raise PluginMissing(f"the log has rows of the table {name}, which this process lacks")
-        if runner.tables.find(name) is None:
-            runner.tables.add(undeclared_table(name))  # SAFETY 116
-        return runner.tables[name]
+        if state.tables.find(name) is None:
+            state.tables.add(undeclared_table(name))  # SAFETY 116
+        return state.tables[name]
 
     def _report(self, effects: Effects) -> None:
         runner, outcomes = self._runner, self._answers.outcomes
         last_id, answers = 0, {}
         for session_id, sequence, kind, data in effects.outcomes if self._fits else ():
             if session_id != last_id:
-                last_id, session = session_id, runner.sessions.get(session_id)
+                last_id, session = session_id, runner.state.sessions.get(session_id)
                 answers = {} if session is None else session.answers
             outcomes.append(
                 Outcome(session_id, sequence, KINDS[kind], answers[sequence].data if data is None else data)
             )
         self._session_runner.events += [SessionEvent(*event) for event in effects.events]
         for explanation in effects.explanations:
-            runner.explanations.keep(*explanation)
-        runner.quota_refusals += effects.metrics[0]
-        runner.evicted_records += effects.metrics[1]
+            runner.diagnostics.explanations.keep(*explanation)
+        runner.counts.quota_refusals += effects.metrics[0]
+        runner.counts.evicted_records += effects.metrics[1]

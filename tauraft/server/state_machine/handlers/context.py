@@ -41,11 +41,11 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 class CommandContext:
     """Implements ``tauraft.fsm.Context``. One instance is shared by all handlers, and is reset for each command."""
 
-    __slots__ = ("_data_reader", "_machine", "_now_reader", "_random", "attachments", "caller", "fsm", "index",
+    __slots__ = ("_data_reader", "_now_reader", "_random", "_runner", "attachments", "caller", "fsm", "index",
                  "message", "proposer", "revision", "sequence", "session", "term")  # fmt: skip
 
-    def __init__(self, machine: Runner) -> None:
-        self._machine = machine
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
         self._random: Random | None = None
         self._data_reader = self._now_reader = ""  # the plugin that has last read each clock during this command
         self.revision = self.index = self.term = 0
@@ -57,7 +57,7 @@ class CommandContext:
         # The plugin whose handler has passed the running command to ``run`` as an object, or "". An encoded part does
         # not count, because a client may have made it.
         self.caller = ""
-        self.attachments = CommandAttachments(self, machine.system, machine.timers)
+        self.attachments = CommandAttachments(self, runner.state.system, runner.state.timers)
 
     def enter(self, fsm: str, session: int | None, sequence: int, revision: int, message: Message[Any] | None) -> None:
         self.fsm, self.session, self.sequence, self.revision, self.message = fsm, session, sequence, revision, message
@@ -72,18 +72,18 @@ class CommandContext:
 
     @property
     def level(self) -> int:
-        return self._machine.level
+        return self._runner.state.level
 
     @property
     def now_ns(self) -> int:
-        machine, self._now_reader = self._machine, self.fsm
-        if (fired := machine.lanes.fired) is not None and fired.row.cluster_ns > machine.now_ns:
-            machine.wait_for_cluster_clock(self.fsm)
-        return machine.now_ns
+        runner, self._now_reader = self._runner, self.fsm
+        if (fired := runner.state.lanes.fired) is not None and fired.row.cluster_ns > runner.state.now_ns:
+            runner.wait_for_cluster_clock(self.fsm)
+        return runner.state.now_ns
 
     @property
     def wall_ns(self) -> int:
-        return self._machine.wall_ns_of(self.fsm)
+        return self._runner.wall_ns_of(self.fsm)
 
     @property
     def data_ns(self) -> int:
@@ -91,10 +91,10 @@ class CommandContext:
         return self._data_ns()
 
     def _data_ns(self) -> int:
-        machine = self._machine
-        if machine.lanes.running is None and not machine.system.passes.rows:
-            return machine.data_ns
-        return machine.data_ns_of(self.fsm)
+        runner = self._runner
+        if runner.state.lanes.running is None and not runner.state.system.passes.rows:
+            return runner.state.data_ns
+        return runner.data_ns_of(self.fsm)
 
     @property
     def is_of_timer(self) -> bool:
@@ -104,10 +104,10 @@ class CommandContext:
         return data_ns <= self._data_ns()
 
     def is_overdue(self, key: str) -> bool:
-        return _is_overdue(self._machine, self.fsm, key, self._data_ns())
+        return _is_overdue(self._runner, self.fsm, key, self._data_ns())
 
     def wait_for_timers(self) -> None:
-        self._machine.wait_for_timers(self.fsm)
+        self._runner.wait_for_timers(self.fsm)
 
     @property
     def wall_time(self) -> datetime:
@@ -115,11 +115,11 @@ class CommandContext:
 
     @property
     def id_floor(self) -> int:
-        return self._machine.system.id_floor
+        return self._runner.state.system.id_floor
 
     def new_revision(self) -> int:
-        self._machine.revision += 1
-        return self._machine.revision
+        self._runner.state.revision += 1
+        return self._runner.state.revision
 
     def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
         if self.message is None or type(self.message) is not kind:
@@ -138,12 +138,12 @@ class CommandContext:
             return Ticket(self.session, self.sequence, self.revision)
         if not isinstance(line, str):
             raise TypeError(f"line must be a str, got {type(line).__name__}")
-        place = self._machine.lines.offer(self.session, kind, line, self.revision, self._machine.now_ns)
+        place = self._runner.state.lines.offer(self.session, kind, line, self.revision, self._runner.state.now_ns)
         return Ticket(self.session, self.sequence, place)
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
         # Encode the answer while the handler runs, so that a value of the wrong type fails and rolls back this command.
-        self._machine.answer_ticket(ticket, value)
+        self._runner.answer_ticket(ticket, value)
 
     def schedule(
         self,
@@ -154,7 +154,7 @@ class CommandContext:
         clock: TimerClock | None = None,
     ) -> None:
         try:
-            payload = self._machine.registry.encode(command)
+            payload = self._runner.registry.encode(command)
         except TypeError as error:
             if advice := missing_call(command):
                 error.add_note(advice)  # the text must stay: the handler may have stored it
@@ -169,35 +169,37 @@ class CommandContext:
                     error.add_note(self._needs_level("schedule", at_ns))
                     raise
             # A duration counts from the real time, also during a pass.
-            at_ns, clock = deadline_of(at_ns, clock, self._machine.now_ns, self._machine.data_ns)
-        elif not is_bundled(self.fsm) and (fsm := self._machine.fsms.get(self.fsm)) is not None:
-            _, handler = self._machine.monitor.running or ("", "")
+            at_ns, clock = deadline_of(at_ns, clock, self._runner.state.now_ns, self._runner.state.data_ns)
+        elif not is_bundled(self.fsm) and (fsm := self._runner.state.fsms.get(self.fsm)) is not None:
+            _, handler = self._runner.monitor.running or ("", "")
             is_from_data_clock = self._data_reader == self.fsm and not self._now_reader
             if clock is None and is_from_data_clock and self.level >= levels.HAS_LANES:
                 raise TypeError(
                     "a deadline without clock= is on the cluster clock, but this handler has read only context.data_ns, "
                     'which outages put ahead of it; pass clock="data" or clock="cluster"'
                 )
-            now_ns = self._data_ns() if clock == "data" else self._machine.now_ns
-            self._machine.timer_units.check(
+            now_ns = self._data_ns() if clock == "data" else self._runner.state.now_ns
+            self._runner.timer_units.check(
                 type(fsm), handler, command.tag, at_ns, clock == "wall", now_ns, self.wall_ns
             )
         if clock != "wall" and (clock != "data" or self.level < levels.HAS_LANES):
             clock = "cluster"
         deadline_ns = self._unless_overdue(key, at_ns, clock)
         if clock == "data" and has_no_clock and not is_bundled(self.fsm):
-            cluster_ns = deadline_ns - self._machine.system.stopped_ns
+            cluster_ns = deadline_ns - self._runner.state.system.stopped_ns
         # The timer table belongs to the system, but is written in the running command's transaction. If the command is
         # rolled back, its timers are too.
-        self.as_system(lambda: self._machine.timers.schedule(self.fsm, key, deadline_ns, payload, clock, cluster_ns))
+        self.as_system(
+            lambda: self._runner.state.timers.schedule(self.fsm, key, deadline_ns, payload, clock, cluster_ns)
+        )
 
     def _unless_overdue(self, key: str, at_ns: int, clock: TimerClock) -> int:
         """Return ``at_ns``, or a later deadline that queues an overdue timer behind those that are already due."""
-        machine = self._machine
+        runner = self._runner
         if clock == "cluster":
-            clock_ns = seen_ns = self._machine.now_ns
+            clock_ns = seen_ns = self._runner.state.now_ns
         elif self.level < levels.HAS_LANES:
-            clock_ns, seen_ns = machine.wall_ns, machine.present.seen_by(self.fsm, machine.wall_ns)
+            clock_ns, seen_ns = runner.state.wall_ns, runner.state.present.seen_by(self.fsm, runner.state.wall_ns)
         else:
             clock_ns = seen_ns = self.wall_ns if clock == "wall" else self._data_ns()
         if at_ns > seen_ns or (clock != "cluster" and self._continues_pass(key, seen_ns - at_ns)):
@@ -207,23 +209,23 @@ class CommandContext:
 
     def _continues_pass(self, key: str, overdue_ns: int) -> bool:
         """Return whether a new timer that is this much overdue must fire before the plugin's next command (SAFETY 124)."""
-        fired = self._machine.lanes.fired
+        fired = self._runner.state.lanes.fired
         if fired is None or fired.row.fsm != self.fsm or self.wall_ns - overdue_ns <= fired.wall_ns:
             return False
         # A timer whose handler is slower than its period falls behind without an outage, and would never end its pass.
-        return key != fired.row.key or self._machine.lanes.is_catching_up
+        return key != fired.row.key or self._runner.state.lanes.is_catching_up
 
     def cancel(self, key: str) -> None:
-        self.as_system(lambda: self._machine.timers.cancel(self.fsm, key))
+        self.as_system(lambda: self._runner.state.timers.cancel(self.fsm, key))
 
     def log(self, severity: int, message: str) -> None:
         if type(severity) is not int or type(message) is not str:
             raise TypeError("context.log takes a severity, such as logging.WARNING, and a str")
-        self._machine.log_lines.append((self.fsm, severity, message))
+        self._runner.log_lines.append((self.fsm, severity, message))
 
     def as_system(self, act: Callable[[], object]) -> None:
         """Call ``act``, which may write to the system's tables as a part of the running command."""
-        tables = self._machine.tables
+        tables = self._runner.state.tables
         writer, tables.writer = tables.writer, SYSTEM
         try:
             act()
@@ -231,10 +233,10 @@ class CommandContext:
             tables.writer = writer
 
     def read(self, fsm: type[F]) -> F:
-        return self._machine.read_for(self.fsm, fsm)
+        return self._runner.read_for(self.fsm, fsm)
 
     def is_held(self, token: int) -> bool:
-        return self._machine.is_held(token)
+        return self._runner.is_held(token)
 
     @overload
     def run(self, part: Message[R]) -> R: ...
@@ -244,12 +246,12 @@ class CommandContext:
         if self.message is None:
             raise TypeError("context.run may only be called by the handler of a command")
         kept = self.fsm, self.message, self._random, self.caller
-        tables = self._machine.tables
+        tables = self._runner.state.tables
         self.caller = self.fsm if isinstance(part, Message) else ""
         try:
             if isinstance(part, Message) and self.level >= TYPED_ARGUMENTS:
-                return decode_answer(part, self._machine.run_part(encode_message(part), self.session, self.sequence))
-            return self._machine.run_part(part, self.session, self.sequence)
+                return decode_answer(part, self._runner.run_part(encode_message(part), self.session, self.sequence))
+            return self._runner.run_part(part, self.session, self.sequence)
         except TauraftError as error:
             if self.level >= levels.IGNORES_ERROR_TEXTS:
                 hide_text(error)  # the handler could store the text, or return it (SAFETY 53)
@@ -280,9 +282,9 @@ class SessionlessContext(CommandContext):
 
     __slots__ = ("_session", "readers")
 
-    def __init__(self, machine: Runner) -> None:
+    def __init__(self, runner: Runner) -> None:
         self.readers: dict[str, None] = {}
-        super().__init__(machine)
+        super().__init__(runner)
 
     def replacing(self, usual: CommandContext) -> SessionlessContext:
         """Prepare this context to stand in for ``usual`` during one command, and return it.
@@ -317,43 +319,43 @@ def needs_session(command: Message[Any] | type[Message[Any]]) -> Refused:
 class AnswerContext:
     """Implements ``tauraft.fsm.QueryContext`` for one query."""
 
-    __slots__ = ("_fsm", "_machine", "_now_ns", "_wall_ns")
+    __slots__ = ("_fsm", "_now_ns", "_runner", "_wall_ns")
 
-    def __init__(self, machine: Runner, fsm: str, now_ns: int, wall_ns: int) -> None:
-        self._machine = machine
+    def __init__(self, runner: Runner, fsm: str, now_ns: int, wall_ns: int) -> None:
+        self._runner = runner
         self._fsm = fsm
         self._now_ns = now_ns
         self._wall_ns = wall_ns
 
     @property
     def now_ns(self) -> int:
-        self._machine.time_reads += 1
+        self._runner.counts.time_reads += 1
         return self._now_ns
 
     @property
     def wall_ns(self) -> int:
-        self._machine.time_reads += 1
-        return self._machine.times_of_query(self._fsm, self._now_ns, self._wall_ns)[0]
+        self._runner.counts.time_reads += 1
+        return self._runner.times_of_query(self._fsm, self._now_ns, self._wall_ns)[0]
 
     @property
     def data_ns(self) -> int:
-        self._machine.time_reads += 1
-        return self._machine.times_of_query(self._fsm, self._now_ns, self._wall_ns)[1]
+        self._runner.counts.time_reads += 1
+        return self._runner.times_of_query(self._fsm, self._now_ns, self._wall_ns)[1]
 
     def has_passed(self, data_ns: int, *, at_revision: int | None = None) -> bool:
-        machine = self._machine
+        runner = self._runner
         if at_revision is not None:
-            return data_ns <= machine.change_log.data_ns_at(at_revision)
-        return machine.confirm_overdue(self._fsm, data_ns.__le__)
+            return data_ns <= runner.change_log.data_ns_at(at_revision)
+        return runner.confirm_overdue(self._fsm, data_ns.__le__)
 
     def is_overdue(self, key: str | None = None) -> bool:
-        machine = self._machine
+        runner = self._runner
         if key is None:
-            return machine.confirm_overdue(self._fsm, partial(machine.lanes.has_overdue_data, self._fsm))
-        return machine.confirm_overdue(self._fsm, partial(_is_overdue, machine, self._fsm, key))
+            return runner.confirm_overdue(self._fsm, partial(runner.state.lanes.has_overdue_data, self._fsm))
+        return runner.confirm_overdue(self._fsm, partial(_is_overdue, runner, self._fsm, key))
 
     def wait_for_timers(self) -> None:
-        self._machine.wait_for_timers(self._fsm)
+        self._runner.wait_for_timers(self._fsm)
 
     @property
     def wall_time(self) -> datetime:
@@ -361,23 +363,23 @@ class AnswerContext:
 
     @property
     def revision(self) -> int:
-        return self._machine.revision
+        return self._runner.state.revision
 
     @property
     def level(self) -> int:
-        return self._machine.level
+        return self._runner.state.level
 
     def read(self, fsm: type[F]) -> F:
-        return self._machine.read_for(self._fsm, fsm)
+        return self._runner.read_for(self._fsm, fsm)
 
     def at(self, table: Table[K, V], revision: int) -> PastTable[K, V]:
-        if self._machine.tables.in_scope:
+        if self._runner.state.tables.in_scope:
             raise InvalidCommand(worded("a query inside a transaction cannot read an earlier revision"))
-        return self._machine.change_log.at(table, revision)
+        return self._runner.change_log.at(table, revision)
 
 
-def _is_overdue(machine: Runner, fsm: str, key: str, data_ns: int) -> bool:
-    place = machine.system.timer_places.get((fsm, key))
+def _is_overdue(runner: Runner, fsm: str, key: str, data_ns: int) -> bool:
+    place = runner.state.system.timer_places.get((fsm, key))
     return place is not None and place.is_data and place.deadline_ns <= data_ns
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tauraft.fsm.tables import row_hash
-from tauraft.server.state_machine.runner import Runner
+from tauraft.server.state_machine.state import State
 
 HASH_MODULUS: Final = 1 << 63
 SPARE_CHANGES: Final = 1_000
@@ -24,11 +24,11 @@ class TimerDigest(NamedTuple):
 class PluginTimers:
     """Keeps a digest of each plugin's timers. The timer tables' own digests do not tell the plugins apart."""
 
-    def __init__(self, runner: Runner) -> None:
-        self._runner, self._system = runner, runner.system
+    def __init__(self, state: State) -> None:
+        self._state, self._system = state, state.system
         self._digests: dict[str, TimerDigest] = {}  # only for the plugins for which ``digest`` has been called
         self._stale: dict[str, dict[str, TimerDigest]] = {}  # what those digests include for each key that has changed
-        runner.timers.before_change = self._note_change
+        state.timers.before_change = self._note_change
 
     def restart(self) -> None:
         """Forget the digests, because a snapshot has replaced the timers."""
@@ -46,7 +46,7 @@ class PluginTimers:
             new = self._hash(name, key)
             deadlines += new.deadlines - old.deadlines
             contents += new.contents - old.contents
-            self._runner.tables.count_progress(1)
+            self._state.tables.count_progress(1)
         self._digests[name], self._stale[name] = TimerDigest(deadlines % HASH_MODULUS, contents % HASH_MODULUS), {}
         return self._digests[name]
 

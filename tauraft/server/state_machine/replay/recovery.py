@@ -20,7 +20,7 @@ from tauraft.fsm.codecs.codec import names_of
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Rest, Resume, Retire, Transaction
 from tauraft.server.state_machine import levels
-from tauraft.server.state_machine.apply import Machine
+from tauraft.server.state_machine.apply import Machine, PartClasses
 from tauraft.server.state_machine.batch import decode_batch
 from tauraft.server.state_machine.image import PreparedState
 from tauraft.server.state_machine.notifications import Notifications
@@ -30,6 +30,7 @@ from tauraft.server.state_machine.replay.stand_ins import LenientRegistry
 from tauraft.server.state_machine.runner import Result, Runner
 from tauraft.server.state_machine.scheduler import Scheduler
 from tauraft.server.state_machine.sessions.store import Outcome, SessionEvent
+from tauraft.server.state_machine.system_commands import SystemCommands
 from tauraft.server.state_machine.tables import MissedCall, TimerRow
 from tauraft.server.state_machine.unknown import Unknown
 from tauraft.util.names import SYSTEM
@@ -51,7 +52,7 @@ class _Runner(Runner):
     def need(self, name: str) -> None:
         """Note that the entry needs this plugin's code. This does not raise, because a handler could catch the error."""
         if _is_awaited(self, name):
-            row = self.system.manifest[name]
+            row = self._system.manifest[name]
             self.missing = name, row.version, row.digest, row.package
 
     def decode_part(self, payload: bytes) -> Message[Any]:
@@ -74,7 +75,7 @@ class _Runner(Runner):
     ) -> Result:
         def run_checked(*arguments: Any) -> Result:
             result = (run or self.run_command)(*arguments)
-            finished = hash_finished(self.tables.uncommitted(), ChainMap(self._new_origins(), self.origins))
+            finished = hash_finished(self._tables.uncommitted(), ChainMap(self._new_origins(), self.origins))
             if finished and self.may_finish is not None and finished not in self.may_finish:
                 raise InvalidCommand("the first run did not finish these queue items; nothing changed")
             return result
@@ -85,7 +86,7 @@ class _Runner(Runner):
             parts = [part for part in map(self.decode_stored, message.commands) if part is not None]
             index = self.context.index
             if any(part.fsm in self.without or (index, part.fsm) in self.skipped for part in parts):
-                self.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
+                self.state.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
         return result
 
     def finish_scope(self, first: int = 0, session: int | None = None, message: Message[Any] | None = None) -> None:
@@ -94,7 +95,7 @@ class _Runner(Runner):
 
     def _new_origins(self) -> dict[int, int]:
         """Pair the queue items that the open transaction has put with those of the first run."""
-        put = items_put(self.tables.uncommitted())
+        put = items_put(self._tables.uncommitted())
         original = self.wanted_items() if put else None
         return {} if original is None else pair_items(put, original)
 
@@ -104,7 +105,7 @@ class _Scheduler(Scheduler):
 
     def run_timer(self, timer: TimerRow, message: Message[Any] | None) -> None:
         if _is_awaited(self._runner, timer.fsm):
-            self._runner.revision += 1
+            self._state.revision += 1
             self._postponed.park(timer)
         else:
             super().run_timer(timer, message)
@@ -128,9 +129,34 @@ class _Notifications(Notifications):
             super().tell_withdrawn(session_id, sequence, payload, revision, has_ended=has_ended)
 
 
+class _SystemCommands(SystemCommands):
+    """Gives sessions their original ids, and notes that an upgrade needs its plugin's code."""
+
+    _runner: _Runner
+    session_ids: Mapping[bytes, int]  # see ``certain_session_ids``
+
+    def run(self, message: Message[Any]) -> None:
+        if (
+            isinstance(message, Activate)
+            and (old := self._state.fsms.get(message.fsm_name))
+            and old.version < message.version
+        ):
+            self._runner.need(message.fsm_name)
+        if not isinstance(message, Open) or self._state.level >= levels.LOGS_EFFECTS:
+            super().run(message)
+            return
+        session_id, before = self._receipts.wanted_revision or self.session_ids.get(message.nonce), self._state.revision
+        is_new = self._state.sessions.opened_by(message.nonce) is None
+        if is_new and session_id is not None and self._state.sessions.get(session_id) is None:
+            self._state.revision = session_id - 1
+        super().run(message)
+        # A repeated revision could overwrite a row that has it as its key.
+        self._state.revision = max(self._state.revision, before)
+
+
 def _is_awaited(runner: Runner, name: str) -> bool:
     """Return whether a plugin's code is missing, although the plugin is neither left out nor suspended."""
-    return type(runner.fsms.get(name)) is Unknown and runner.why_suspended(name) is None
+    return type(runner.state.fsms.get(name)) is Unknown and runner.why_suspended(name) is None
 
 
 class RecoveryMachine(Machine):
@@ -139,47 +165,51 @@ class RecoveryMachine(Machine):
     ``skipped`` has the pairs of a log index and a plugin whose handlers the caller prevents from running.
     """
 
-    _runner_class, _notifications_class, _scheduler_class = _Runner, _Notifications, _Scheduler
-    _runner: _Runner
+    runner: _Runner
+    _system_commands: _SystemCommands
 
     def __init__(
         self, registry: Registry, without: Collection[str] = (), skipped: Collection[tuple[int, str]] = ()
     ) -> None:
         self._installed, self._lenient = registry, LenientRegistry(registry, without, runs_edited=False)
-        super().__init__(self._lenient)
+        super().__init__(self._lenient, PartClasses(_Runner, _Notifications, _Scheduler, _SystemCommands))
         self.without, self.skipped = frozenset(without), frozenset(skipped)
-        self._runner.without, self._runner.skipped = self.without, self.skipped
-        self._runner.origins, self._runner.wanted_items = {}, self.receipts.wanted_items
-        self.session_ids: Mapping[bytes, int] = {}  # see ``certain_session_ids``
+        self.runner.without, self.runner.skipped = self.without, self.skipped
+        self.runner.origins, self.runner.wanted_items = {}, self.receipts.wanted_items
+        self._system_commands.session_ids = {}
         self._has_differed = False
 
     @property
     def has_placeholder(self) -> bool:
         """Whether an active plugin is left out, or its code is missing."""
-        return any(isinstance(fsm, Unknown) for fsm in self._fsms.values())
+        return any(isinstance(fsm, Unknown) for fsm in self.state.fsms.values())
 
     @cached_property
     def _finished_originally(self) -> set[int]:
         """The hashes of finished items in the whole log. This is first read before any receipt is used up."""
         return {finished for receipt in self.receipts.expected.values() if receipt[4:] for finished in receipt[5]}
 
+    def expect_session_ids(self, session_ids: Mapping[bytes, int]) -> None:
+        """Give these ids to the sessions that the replay opens. They are a result of ``certain_session_ids``."""
+        self._system_commands.session_ids = session_ids
+
     def drop_left_out(self) -> None:
         """Delete the plugins in ``without`` with their data. The new cluster may activate them again."""
-        for name in sorted(self.without & self._fsms.keys()):
+        for name in sorted(self.without & self.state.fsms.keys()):
             self.manifest.retire(Retire(name))
             self.manifest.resume(Resume(name))
 
-    def adopt(self, state: PreparedState) -> list[Any]:
-        before = super().adopt(state)
-        if self.paused in self.without:
-            self.activation.abandon_migration(self.paused)  # a stand-in cannot continue it
+    def adopt(self, prepared: PreparedState) -> list[Any]:
+        before = super().adopt(prepared)
+        if self.state.paused in self.without:
+            self.activation.abandon_migration(self.state.paused)  # a stand-in cannot continue it
         return before
 
     def apply(
         self, entry: Entry, decoded: Sequence[Message[Any] | None] | None = None
     ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
         """Apply an entry. After ``PluginMissing``, the machine must be discarded (SAFETY 68)."""
-        runner, receipt = self._runner, self.receipts.expected.get(entry.index)
+        runner, receipt = self.runner, self.receipts.expected.get(entry.index)
         is_checked = self._has_differed or receipt is not None
         runner.may_finish = self._finished_originally if is_checked else None
         if self._installed.keeps_unknown and _ACTIVATES in entry.data:
@@ -195,31 +225,18 @@ class RecoveryMachine(Machine):
 
     def _await_new_plugins(self, entry: Entry) -> None:
         """Let the entry activate new plugins that are not installed, if the log has their effects."""
-        level = self.level
+        level = self.state.level
         for session, _, _, _, payload, *_ in self.batch_of(entry).items:
             if not session and isinstance(command := self.registry.decode(payload), Activate):
                 name, version = command.fsm_name, command.version
                 if name == SYSTEM:
                     level = max(level, version)
-                elif level >= levels.LOGS_EFFECTS and name not in self._fsms and not self._installed.has(name, version):
+                elif (
+                    level >= levels.LOGS_EFFECTS
+                    and name not in self.state.fsms
+                    and not self._installed.has(name, version)
+                ):
                     self._lenient.awaited.add((name, version))
-
-    def _run_of_system(self, message: Message[Any]) -> None:
-        if (
-            isinstance(message, Activate)
-            and (old := self._fsms.get(message.fsm_name))
-            and old.version < message.version
-        ):
-            self._runner.need(message.fsm_name)
-        if not isinstance(message, Open) or self.level >= levels.LOGS_EFFECTS:
-            super()._run_of_system(message)
-            return
-        session_id, before = self.receipts.wanted_revision or self.session_ids.get(message.nonce), self.revision
-        is_new = self.sessions.opened_by(message.nonce) is None
-        if is_new and session_id is not None and self.sessions.get(session_id) is None:
-            self.revision = session_id - 1
-        super()._run_of_system(message)
-        self.revision = max(self.revision, before)  # a repeated revision could overwrite a row that has it as its key
 
 
 def certain_session_ids(entries: Iterable[Entry], machine: Machine) -> dict[bytes, int]:
@@ -247,7 +264,7 @@ def certain_session_ids(entries: Iterable[Entry], machine: Machine) -> dict[byte
                     case KeepAlive(sessions=renewed) | Rest(sessions=renewed):
                         named = [one[0] for one in renewed]
             for session_id in named:
-                if session_id > machine.revision:
+                if session_id > machine.state.revision:
                     opened_before.setdefault(session_id, len(nonces))
     ids = sorted(opened_before)
     certain = max((count for count, one in enumerate(ids, 1) if opened_before[one] == count), default=0)

@@ -23,7 +23,6 @@ from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.divergence import Checkpoints
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.sessions import stored_errors
-from tauraft.server.state_machine.sessions.request_ledger import RequestLedger
 from tauraft.server.state_machine.sessions.store import OpenTicket, Outcome, Session, StoredAnswer, StoredState
 from tauraft.server.state_machine.timers import wait_timer_key
 from tauraft.util.names import SYSTEM
@@ -34,15 +33,15 @@ _VALUE: Final = AnswerKind.VALUE  # reading an enum's member costs as much as a 
 
 
 class Answers:
-    """Owns the outcomes of the current entry, the answers by request id, and the checksums."""
+    """Owns the outcomes of the current entry and the checksums, and stores answers by session and by request id."""
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
+        self._state = runner.state
         self._registry = runner.registry
-        self._sessions = runner.sessions
-        self._timers = runner.timers
+        self._sessions = runner.state.sessions
+        self._timers = runner.state.timers
         self.checkpoints = Checkpoints()
-        self.requests = RequestLedger()
         self.outcomes: list[Outcome] = []
 
     def stored(self, session_id: int, sequence: int) -> Outcome | StoredState:
@@ -55,7 +54,7 @@ class Answers:
         if sequence in session.tickets:
             if names_of(session.tickets[sequence].payload) != _DEFERRED:
                 return StoredState.WAITING
-            return StoredState.POSTPONED if self._runner.paused else StoredState.DEFERRED
+            return StoredState.POSTPONED if self._state.paused else StoredState.DEFERRED
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_run(self, session: Session, sequence: int) -> bool:
@@ -96,9 +95,7 @@ class Answers:
         it first ran as ``ticket_revision``. The plugin's ``@withdraws`` handler needs both.
         """
         revision = (
-            ticket_revision
-            if undo is not None and self._runner.level >= levels.KEEPS_TICKETS
-            else self._runner.revision
+            ticket_revision if undo is not None and self._state.level >= levels.KEEPS_TICKETS else self._state.revision
         )
         answer = StoredAnswer(kind, data, hash_, revision, undo)
         if kind is _VALUE and session.shared_waits is None:  # the rules for errors and gateways do not apply
@@ -114,22 +111,22 @@ class Answers:
 
     def add_to_checksum(self, fsm: str, kind: AnswerKind, data: bytes) -> None:
         if kind is AnswerKind.ERROR:
-            if self._runner.level < levels.IGNORES_ERROR_TEXTS and stored_errors.may_depend_on_python(data):
+            if self._state.level < levels.IGNORES_ERROR_TEXTS and stored_errors.may_depend_on_python(data):
                 self.checkpoints.doubt()
-            data = stored_errors.compared_part(data, self._runner.level)
+            data = stored_errors.compared_part(data, self._state.level)
         self.checkpoints.answered(fsm, data)
 
     def _answer_in(self, session: Session, sequence: int, answer: StoredAnswer) -> None:
         """Queue an answer for delivery, and keep it in the session for a retry."""
         self.outcomes.append(Outcome(session.id, sequence, answer.kind, answer.data))
-        is_uncounted = answer.kind is AnswerKind.ERROR and self._runner.level >= levels.IGNORES_ERROR_TEXTS
+        is_uncounted = answer.kind is AnswerKind.ERROR and self._state.level >= levels.IGNORES_ERROR_TEXTS
         if is_uncounted and session.kept_bytes + len(answer.data) > MAX_SESSION_BYTES:
             answer = replace(answer, data=stored_errors.shortened(answer.data))
         session.answer(sequence, answer)
 
     def counted_bytes(self, session: Session) -> int:
         """Return how much of ``MAX_SESSION_BYTES`` the session has used."""
-        return session.kept_bytes - (session.uncounted_bytes if self._runner.level >= levels.IGNORES_ERROR_TEXTS else 0)
+        return session.kept_bytes - (session.uncounted_bytes if self._state.level >= levels.IGNORES_ERROR_TEXTS else 0)
 
     def deliver_effects(self) -> None:
         """Deliver the answers that handlers have just given to waiting commands (SAFETY 3).
@@ -196,7 +193,7 @@ class Answers:
         ``session`` is the caller's session. If the caller has retried, several requests may be waiting, and each of
         them gets the answer.
         """
-        runner = self._runner
+        state = self._state
         assert session.shared_waits is not None
         wait = session.shared_waits.pop(sequence, None)
         if wait is None:
@@ -205,7 +202,7 @@ class Answers:
         if stored.kind is AnswerKind.WITHDRAWN:
             timed_out = Refused(WAIT_TIMED_OUT, "the wait timed out and was withdrawn; nothing is held")
             answer = AnswerKind.ERROR, errors.encode(timed_out)
-            runner.lines.keep(session, wait.place, runner.now_ns)
+            state.lines.keep(session, wait.place, state.now_ns)
         undo = sole_attempt = None
         if stored.undo is not None and len(wait.attempts) == 1:
             key = b"" if wait.request is None else wait.request.key
@@ -213,7 +210,7 @@ class Answers:
             undo = self._registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key, line))
             [sole_attempt] = wait.attempts
         if wait.request is not None:
-            self.requests.add(wait.request, runner.now_ns, *answer, sole_attempt, runner.quota_bytes, runner.level)
+            state.requests.add(wait.request, state.now_ns, *answer, sole_attempt, state.quota_bytes, state.level)
         for attempt in wait.attempts:
             self._answer_attempt(attempt, answer, undo)
 
@@ -240,7 +237,7 @@ class Answers:
         Replicas compare checksums of their answers. This method does not update those checksums, because an answer is
         counted once, when its command runs, however many retries receive it.
         """
-        self._answer_in(gateway, sequence, StoredAnswer(*answer, hash_, self._runner.revision, undo))
+        self._answer_in(gateway, sequence, StoredAnswer(*answer, hash_, self._state.revision, undo))
 
 
 def session_lost() -> SessionLost:

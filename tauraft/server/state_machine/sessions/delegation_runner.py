@@ -49,13 +49,14 @@ class DelegationRunner:
         self, runner: Runner, answers: Answers, session_runner: SessionRunner, hold_off: HoldOff, scheduler: Scheduler
     ) -> None:
         self._runner = runner
+        self._state = runner.state
         self._answers = answers
         self._session_runner = session_runner
         self._hold_off = hold_off
         self._scheduler = scheduler
         self._registry = runner.registry
-        self._sessions = runner.sessions
-        self._system = runner.system
+        self._sessions = runner.state.sessions
+        self._system = runner.state.system
         self._sessionless = SessionlessContext(runner)
 
     def run(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
@@ -97,7 +98,7 @@ class DelegationRunner:
         if known is None:
             # The number of sessions is limited per peer and per host. For these limits, each caller's name counts as a
             # separate peer and host (SAFETY 73). Below level 4, a whole rank does.
-            is_by_name = self._runner.level >= levels.SHARES_BY_NAME
+            is_by_name = self._state.level >= levels.SHARES_BY_NAME
             place = detached_place(command.rank, command.peer_id if is_by_name else "")
             self._session_runner.open(
                 Open(nonce, command.secret_hash, command.ttl_ns, place, place, 0, command.label, "", command.rank)
@@ -121,7 +122,7 @@ class DelegationRunner:
             )
         if (known.ttl_ns, known.label) != (command.ttl_ns, command.label):
             raise _id_reused()
-        if not known.is_usable(self._runner.now_ns):
+        if not known.is_usable(self._state.now_ns):
             raise session_gone()
         self._sessions.to_change(known.id)
         self._session_runner.expire_in(known, known.ttl_ns)  # the caller counts the ttl from this request
@@ -130,7 +131,7 @@ class DelegationRunner:
     def _session_of(self, command: RunFor | KeepAliveFor | CloseFor) -> Session:
         """Return the detached session that the caller may use, or raise ``Refused`` (SAFETY 49)."""
         session = self._sessions.to_change(command.session)
-        if session is None or session.shared_waits is None or session.expires_ns <= self._runner.now_ns:
+        if session is None or session.shared_waits is None or session.expires_ns <= self._state.now_ns:
             raise session_gone()
         if session.is_revoked and not isinstance(command, CloseFor):  # closing proves that the caller has given up
             raise session_gone()
@@ -153,7 +154,7 @@ class DelegationRunner:
 
         Return None if the answer will be delivered separately, by ``Answers.store``.
         """
-        runner = self._runner
+        runner, state = self._runner, self._state
         if len(command.commands) != 1:
             raise InvalidCommand(f"RunFor takes one command, got {len(command.commands)}; nothing changed")
         [payload] = command.commands
@@ -162,7 +163,7 @@ class DelegationRunner:
         request = None
         if command.request_id:
             request = Request.of(
-                command.request_id, payload, command.session, command.peer_id, command.rank, runner.level
+                command.request_id, payload, command.session, command.peer_id, command.rank, state.level
             )
             if (answer := self._stored_answer(request)) is not None:
                 return answer
@@ -170,10 +171,10 @@ class DelegationRunner:
                 self._answers.join(session, waiting, gateway, sequence, hash_)
                 self._scheduler.limit_wait(session.id, waiting, wait_ns)
                 return None
-            if not self._answers.requests.has_capacity(request, runner.quota_bytes):
+            if not state.requests.has_capacity(request, state.quota_bytes):
                 raise Overloaded(
                     f"too many request ids were sent in the last {REQUEST_ID_NS // SECOND_NS} s, so nothing changed; "
-                    f"try again later. The cluster can remember {most_ids(runner.quota_bytes)} ids, and each caller "
+                    f"try again later. The cluster can remember {most_ids(state.quota_bytes)} ids, and each caller "
                     "may use only a share of them",
                     retry_after=1.0,
                 )
@@ -181,11 +182,11 @@ class DelegationRunner:
         if type(message) is RevokeSession:
             revoked = AnswerKind.VALUE, encode_answer(message, self._session_runner.revoke(message))
             if request is not None:
-                self._answers.requests.add(request, runner.now_ns, *revoked, None, runner.quota_bytes, runner.level)
+                state.requests.add(request, state.now_ns, *revoked, None, state.quota_bytes, state.level)
             return revoked
         if session is None:
             return self._run_sessionless(message, request, Sender(command.peer_id))
-        if session.label and runner.level >= levels.SHOWS_SESSION_LABELS:
+        if session.label and state.level >= levels.SHOWS_SESSION_LABELS:
             labelled = with_label(message, command.peer_id, session.label)
             if labelled is not None:
                 message, payload = labelled, self._registry.encode(labelled)
@@ -199,7 +200,7 @@ class DelegationRunner:
                 f"answers take up {MAX_SESSION_BYTES >> 20} MiB; nothing changed. Try again when some of its commands "
                 "have finished"
             )
-        own_sequence = runner.revision + 1  # a command that waits uses up this revision, so the number is unique
+        own_sequence = state.revision + 1  # a command that waits uses up this revision, so the number is unique
         session.shared_waits[own_sequence] = SharedWait(request, [])
         self._answers.join(session, own_sequence, gateway, sequence, hash_)
         kind, data, may_withdraw = self._scheduler.execute_or_defer(message, payload, session.id, own_sequence)
@@ -215,7 +216,7 @@ class DelegationRunner:
         return None
 
     def _stored_answer(self, request: Request) -> EncodedAnswer | None:
-        record = self._answers.requests.get(request.key, self._runner.now_ns)
+        record = self._state.requests.get(request.key, self._state.now_ns)
         if record is None:
             return None
         if record.command_hash != request.command_hash:
@@ -227,7 +228,7 @@ class DelegationRunner:
                 "original answer; the request was not run again, so read the current state to see its effect",
                 outcome="unknown",
             )
-        self._answers.requests.make_final(record)
+        self._state.requests.make_final(record)
         return record.kind, record.data
 
     def _run_sessionless(self, message: Message[Any], request: Request | None, sender: Sender) -> EncodedAnswer:
@@ -236,11 +237,11 @@ class DelegationRunner:
         The command's revision number serves as a temporary session id. If ``context.session`` were None, the handler
         would assume that a timer had sent the command.
         """
-        runner = self._runner
+        runner, state = self._runner, self._state
         usual = runner.context
         runner.context, runner.sessionless_sender = self._sessionless.replacing(usual), sender
         try:
-            result = runner.execute(message, runner.revision + 1, 1, self._run_without_holding)
+            result = runner.execute(message, state.revision + 1, 1, self._run_without_holding)
         finally:
             runner.context, runner.sessionless_sender = usual, None
         if result is POSTPONED:
@@ -250,7 +251,7 @@ class DelegationRunner:
         assert kind is not None
         self._answers.add_to_checksum(message.fsm, kind, data)
         if request is not None:
-            self._answers.requests.add(request, runner.now_ns, kind, data, None, runner.quota_bytes, runner.level)
+            state.requests.add(request, state.now_ns, kind, data, None, state.quota_bytes, state.level)
         return kind, data
 
     def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
@@ -262,13 +263,13 @@ class DelegationRunner:
 
         During a hold-off, a fencing token counts as a hold too. Without a session, the command cannot be deferred.
         """
-        runner = self._runner
+        runner, state = self._runner, self._state
         assert session_id is not None
-        first = runner.revision + 1
+        first = state.revision + 1
         result = runner.run_command(message, session_id, sequence)
         if self._hold_off.ends_ns is not None and self._hold_off.has_issued_token(first):
             raise needs_session(message)
-        readers = [runner.fsms[name] for name in self._sessionless.readers]
+        readers = [state.fsms[name] for name in self._sessionless.readers]
         if result[0] is None or (readers and runner.would_release(readers, session_id)):
             raise needs_session(message)
         return result

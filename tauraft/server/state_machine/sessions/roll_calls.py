@@ -25,6 +25,7 @@ class RollCalls:
 
     def __init__(self, runner: Runner, notifications: Notifications) -> None:
         self._runner = runner
+        self._state = runner.state
         self._notifications = notifications
         # Every entry looks at these tables, so they are only collected again when the plugins have changed.
         self._tables: Sequence[Table[Any, Any]] = ()
@@ -33,32 +34,32 @@ class RollCalls:
 
     def hear(self, renewed: Sequence[int]) -> None:
         """Notify the plugins that await one of the sessions that a command has just renewed."""
-        runner = self._runner
-        for name in sorted(runner.fsms):
-            tables = _awaited_by(runner.fsms[name])
+        runner, state = self._runner, self._state
+        for name in sorted(state.fsms):
+            tables = _awaited_by(state.fsms[name])
             # A plugin that cannot run now hears of a later keepalive.
-            if any(tables) and name != runner.paused and runner.why_suspended(name) is None:
+            if any(tables) and name != state.paused and runner.why_suspended(name) is None:
                 alive = sorted({*renewed, *self._callers_of(renewed)})
                 if heard := [session for session in alive if any(next(one.under(session), None) for one in tables)]:
-                    self._notifications.tell_heard(runner.fsms[name], heard)
+                    self._notifications.tell_heard(state.fsms[name], heard)
 
     def _callers_of(self, gateways: Iterable[int]) -> Iterator[int]:
         """Yield the detached sessions that wait through one of ``gateways``, unless their own renewal is overdue."""
-        runner = self._runner
-        for gateway in filter(None, map(runner.sessions.get, gateways)):
+        runner, state = self._runner, self._state
+        for gateway in filter(None, map(state.sessions.get, gateways)):
             for ticket in gateway.tickets.values():
                 if names_of(ticket.payload) == _ATTEMPT:
                     attempt = runner.registry.decode(ticket.payload)
                     assert isinstance(attempt, Attempt)
-                    caller = runner.sessions.get(attempt.session)
-                    if caller is not None and caller.expires_ns - runner.now_ns >= caller.ttl_ns // 2:
+                    caller = state.sessions.get(attempt.session)
+                    if caller is not None and caller.expires_ns - state.now_ns >= caller.ttl_ns // 2:
                         yield caller.id
 
     def is_any_awaited(self) -> bool:
-        runner = self._runner
-        if self._fsms is not runner.fsms or self._woken != runner.woken:
-            self._fsms, self._woken = runner.fsms, runner.woken
-            self._tables = [table for fsm in runner.fsms.values() for table in _awaited_by(fsm)]
+        runner, state = self._runner, self._state
+        if self._fsms is not state.fsms or self._woken != runner.woken:
+            self._fsms, self._woken = state.fsms, runner.woken
+            self._tables = [table for fsm in state.fsms.values() for table in _awaited_by(fsm)]
         return any(self._tables)
 
     def is_due(self) -> bool:

@@ -44,13 +44,14 @@ class SessionRunner:
         self, runner: Runner, answers: Answers, notifications: Notifications, withdrawals: Withdrawals
     ) -> None:
         self._runner = runner
+        self._state = runner.state
         self._answers = answers
         self._notifications = notifications
         self._withdrawals = withdrawals
         self._registry = runner.registry
-        self._tables = runner.tables
-        self._sessions = runner.sessions
-        self._timers = runner.timers
+        self._tables = runner.state.tables
+        self._sessions = runner.state.sessions
+        self._timers = runner.state.timers
         self.events: list[SessionEvent] = []
         self.roll_calls = RollCalls(runner, notifications)
 
@@ -62,10 +63,10 @@ class SessionRunner:
             if self._sessions.of_place(command.peer_id, command.host) >= MAX_SESSIONS - len(self._sessions):
                 self.events.append(SessionEvent("refused", 0, command.nonce))
                 return
-            self._runner.revision += 1
+            self._state.revision += 1
             session = Session(
-                self._runner.revision, command.nonce, command.secret_hash, command.ttl_ns,
-                min(self._runner.now_ns + command.ttl_ns, INT_MAX),
+                self._state.revision, command.nonce, command.secret_hash, command.ttl_ns,
+                min(self._state.now_ns + command.ttl_ns, INT_MAX),
                 command.peer_id, command.host, command.pid, command.label, command.presence,
                 command.rank,
             )  # fmt: skip
@@ -77,7 +78,7 @@ class SessionRunner:
         first = len(self.events)
         for session_id, serial in command.sessions:
             self.keep_alive(session_id, serial)
-        if self._runner.level >= levels.CALLS_ROLL:
+        if self._state.level >= levels.CALLS_ROLL:
             self.roll_calls.hear([event.session for event in self.events[first:] if event.kind == "renewed"])
 
     def end_entry(self) -> None:
@@ -95,7 +96,7 @@ class SessionRunner:
         if session is None:
             self.events.append(SessionEvent("ended", session_id))
             return
-        if session.expires_ns <= self._runner.now_ns:
+        if session.expires_ns <= self._state.now_ns:
             # The session's deadline has passed, although its expiry timer is still queued behind other timers
             # (SAFETY 16). A plain entry leaves the session to that timer (SAFETY 114).
             if not self._runner.monitor.is_in_plain_entry:
@@ -108,13 +109,13 @@ class SessionRunner:
             session.rest = None if rests_at is None else (rests_at, serial)
             self.expire_in(session, session.ttl_ns if rests_at is None else session.ttl_ns + REST_NS)
         # A delayed keepalive must not end a rest that began after it was sent.
-        elif not session.is_resting(self._runner.now_ns):
+        elif not session.is_resting(self._state.now_ns):
             self.expire_in(session, session.ttl_ns)
         self.events.append(SessionEvent("renewed", session_id, serial=serial))
 
     def rest(self, command: Rest) -> None:
         for session_id, serial, revision in command.sessions:
-            self.keep_alive(session_id, serial, command.peer_id if revision == self._runner.revision else None)
+            self.keep_alive(session_id, serial, command.peer_id if revision == self._state.revision else None)
 
     def end_rest(self, command: EndRest) -> None:
         for session_id, serial, silent_ns in command.sessions:
@@ -123,7 +124,7 @@ class SessionRunner:
                 session is not None
                 and session.rest
                 and session.rest[1] == serial
-                and session.is_resting(self._runner.now_ns)
+                and session.is_resting(self._state.now_ns)
             ):
                 self.expire_in(session, session.ttl_ns - min(max(0, silent_ns), session.ttl_ns))
                 self.events.append(SessionEvent("rest-ended", session_id))
@@ -137,15 +138,15 @@ class SessionRunner:
         The timer is moved at once only if the session starts or stops *resting*, the state in which its keepalives
         bypass the log (docs/internals/idle.md).
         """
-        was_resting = session.is_resting(self._runner.now_ns)
-        session.expires_ns = min(self._runner.now_ns + duration_ns, INT_MAX)
+        was_resting = session.is_resting(self._state.now_ns)
+        session.expires_ns = min(self._state.now_ns + duration_ns, INT_MAX)
         if was_resting or duration_ns > session.ttl_ns:
             self._watch_expiry(session)
 
     def check_expiry(self, session_id: int) -> None:
         """Handle a session's expiry timer, which also fires if the session has been renewed or revoked."""
         session = self._sessions.get(session_id)
-        if session is not None and session.expires_ns <= self._runner.now_ns:
+        if session is not None and session.expires_ns <= self._state.now_ns:
             self.end(session.id)
         elif session is not None and session.is_revoked:
             self._sessions.to_change(session.id)
@@ -164,15 +165,15 @@ class SessionRunner:
 
         A session may have too much to clean up in one entry without stalling the replica.
         """
-        session.expires_ns = min(session.expires_ns, self._runner.now_ns)
-        self._watch_expiry(session, self._runner.now_ns + BETWEEN_WAITS_NS)
+        session.expires_ns = min(session.expires_ns, self._state.now_ns)
+        self._watch_expiry(session, self._state.now_ns + BETWEEN_WAITS_NS)
 
     def _end_some_waits(self, session: Session) -> None:
         """Withdraw the newest ``MAX_WAITS_ENDED`` waiting commands of an ending session, and mark it as expired.
 
         Later entries withdraw the rest, so that heartbeats can be sent in between.
         """
-        self._runner.revision += 1
+        self._state.revision += 1
         # Withdraw the newest wait first. Withdrawing an older wait could grant something to a newer wait that is about
         # to be withdrawn.
         for sequence in sorted(session.tickets, reverse=True)[:MAX_WAITS_ENDED]:
@@ -189,7 +190,7 @@ class SessionRunner:
         ``unlearned`` lists grants that the client never acknowledged. A timer continues the cleanup in a later log
         entry.
         """
-        self._runner.revision += 1
+        self._state.revision += 1
         for sequence, payload, revision in unlearned:
             session.answer(sequence, replace(session.answers[sequence], undo=None))
             self._withdrawals.undo_grant(session.id, sequence, payload, revision, has_ended=True)
@@ -200,14 +201,14 @@ class SessionRunner:
 
         If the session holds too much for one entry, this does one batch and later entries do the rest.
         """
-        runner = self._runner
+        runner, state = self._runner, self._state
         session = self._sessions.to_change(session_id)
         if session is None:
             self.events.append(SessionEvent("ended", session_id))
             return
         self._answers.fail_attempts(session)
         unlearned = sorted([(s, a.undo, a.revision) for s, a in session.answers.items() if a.undo is not None])
-        has_many = runner.level >= levels.ENDS_IN_PORTIONS and len(unlearned) > MAX_WAITS_ENDED
+        has_many = state.level >= levels.ENDS_IN_PORTIONS and len(unlearned) > MAX_WAITS_ENDED
         # Withdraw all waits before undoing any grant. Otherwise the released lock could be granted to another wait of
         # the same session.
         if len(session.tickets) > MAX_WAITS_ENDED or (has_many and session.tickets):
@@ -216,8 +217,8 @@ class SessionRunner:
         if has_many:
             self._undo_some_grants(session, unlearned[:MAX_WAITS_ENDED])
             return
-        runner.revision += 1
-        first, changed_before = runner.revision, len(runner.changes)
+        state.revision += 1
+        first, changed_before = state.revision, len(runner.changes)
         pending: dict[str, list[tuple[int, bytes, int]]] = {}
         waits = sorted([(s, t.payload, t.revision) for s, t in session.tickets.items()], reverse=True)
         for wait in waits + unlearned:
@@ -230,8 +231,8 @@ class SessionRunner:
         for attempt in pending.get(SYSTEM, ()):  # only a gateway's session has these
             self._withdrawals.undo_grant(session_id, *attempt, has_ended=True)
         has_more = False
-        for name in sorted(runner.fsms, key=lambda name: (runner.fsms[name].teardown, name)):
-            fsm = runner.fsms[name]
+        for name in sorted(state.fsms, key=lambda name: (state.fsms[name].teardown, name)):
+            fsm = state.fsms[name]
             if runner.why_suspended(name) is not None:
                 for sequence, payload, revision in pending.get(name, ()):
                     self._notifications.note_missed(MissedCall(name, session_id, sequence, payload, revision))
@@ -243,7 +244,7 @@ class SessionRunner:
                 continue
             for sequence, payload, revision in pending.get(name, ()):
                 self._withdrawals.undo_grant(session_id, sequence, payload, revision, has_ended=True)
-            has_more |= self._notifications.tell_ended(runner.fsms[name], session_id)  # it may have woken
+            has_more |= self._notifications.tell_ended(state.fsms[name], session_id)  # it may have woken
         self._join_changes(changed_before, first)
         if has_more:
             self._end_rest_later(session)
@@ -263,7 +264,7 @@ class SessionRunner:
 
     def _join_changes(self, start: int, first: int) -> None:
         """Merge the changes of several transactions, so that watchers see the end of a session as one revision."""
-        runner = self._runner
+        runner, state = self._runner, self._state
         scopes = runner.changes[start:]
         if len(scopes) < 2:
             return
@@ -277,16 +278,14 @@ class SessionRunner:
             for (name, key), (old, new) in joined.items()
             if self._tables.is_change(self._tables[name], old, new)
         ]
-        runner.changes[start:] = [
-            RevisionChanges(runner.revision, runner.now_ns, runner.present_ns, changes, None, first)
-        ]
+        runner.changes[start:] = [RevisionChanges(state.revision, state.now_ns, state.present_ns, changes, None, first)]
 
     def revoke(self, command: RevokeSession) -> SessionInfo | None:
         """Revoke a session. This cannot be rolled back, so it must not run inside a transaction."""
         session = self._sessions.to_change(command.session)
         if session is None:
             return None
-        if session.is_usable(self._runner.now_ns):
+        if session.is_usable(self._state.now_ns):
             if session.rest is not None:
                 # A resting session's deadline is minutes away, and its client may have had a keepalive confirmed just
                 # now without a log entry. Exactly one TTL must remain, as after one of its commands (SAFETY 48).
@@ -295,19 +294,19 @@ class SessionRunner:
             session.is_revoked = True
             self.events.append(SessionEvent("revoked", session.id))
             self._end_waits_of_revoked(session)
-        return session.info(self._runner.now_ns)
+        return session.info(self._state.now_ns)
 
     def _end_waits_of_revoked(self, session: Session) -> None:
         """Withdraw a batch of a revoked session's waiting commands, and set its timer for the next batch or its end."""
         self._answers.fail_attempts(session)
-        self._runner.revision += 1
+        self._state.revision += 1
         # The newest goes first, because withdrawing an older wait could grant something to a newer one.
         for sequence in sorted(session.tickets, reverse=True)[:MAX_WAITS_ENDED]:
             ticket = session.end_wait(sequence)
             if ticket is not None:
                 self._withdrawals.cancel_timeout(session.id, sequence)
                 self._withdrawals.undo_grant(session.id, sequence, ticket.payload, ticket.revision, has_ended=True)
-        next_batch_ns = self._runner.now_ns + BETWEEN_WAITS_NS if session.tickets else session.expires_ns
+        next_batch_ns = self._state.now_ns + BETWEEN_WAITS_NS if session.tickets else session.expires_ns
         self._watch_expiry(session, min(next_batch_ns, session.expires_ns))
 
 

@@ -30,12 +30,13 @@ class Withdrawals:
         self, runner: Runner, answers: Answers, notifications: Notifications, postponed: PostponedWork
     ) -> None:
         self._runner = runner
+        self._state = runner.state
         self._answers = answers
         self._notifications = notifications
         self._postponed = postponed
         self._registry = runner.registry
-        self._sessions = runner.sessions
-        self._timers = runner.timers
+        self._sessions = runner.state.sessions
+        self._timers = runner.state.timers
 
     def withdraw_after(self, session_id: int, sequence: int, wait_ns: int) -> None:
         """Arrange for a waiting command to be withdrawn after ``wait_ns``.
@@ -47,7 +48,7 @@ class Withdrawals:
             self._answers.deliver_effects()
             self.withdraw(withdraw)
         elif wait_ns:
-            key, at_ns = wait_timer_key(session_id, sequence), min(self._runner.now_ns + wait_ns, INT_MAX)
+            key, at_ns = wait_timer_key(session_id, sequence), min(self._state.now_ns + wait_ns, INT_MAX)
             self._runner.in_own_scope(
                 lambda: self._timers.schedule(SYSTEM, key, at_ns, self._registry.encode(withdraw))
             )
@@ -57,7 +58,7 @@ class Withdrawals:
 
     def withdraw(self, command: Withdraw) -> None:
         session = self._sessions.to_change(command.session)
-        if session is None or session.expires_ns <= self._runner.now_ns:
+        if session is None or session.expires_ns <= self._state.now_ns:
             lost = errors.encode(session_lost())
             self._answers.outcomes.append(Outcome(command.session, command.sequence, AnswerKind.ERROR, lost))
             return
@@ -69,7 +70,7 @@ class Withdrawals:
         stored = session.answers.get(sequence)
         if ticket is None and command.only_waiting:
             return
-        self._runner.revision += 1
+        self._state.revision += 1
         if ticket is not None:
             self.cancel_timeout(session.id, sequence)
             self.undo_grant(session.id, sequence, ticket.payload, ticket.revision)
@@ -96,7 +97,7 @@ class Withdrawals:
             return
         assert isinstance(attempt, Attempt)
         session = self._sessions.to_change(attempt.session)
-        if session is None or session.expires_ns <= self._runner.now_ns:
+        if session is None or session.expires_ns <= self._state.now_ns:
             return  # the session is ending, which releases everything that it holds
         if not attempt.granted:
             self._leave_wait(session, attempt.sequence, (session_id, sequence))
@@ -116,7 +117,7 @@ class Withdrawals:
         if not wait.attempts:
             del session.shared_waits[own_sequence]
             self.withdraw(Withdraw(session.id, own_sequence, 0, True))
-            self._runner.lines.keep(session, wait.place, self._runner.now_ns)
+            self._state.lines.keep(session, wait.place, self._state.now_ns)
 
     def _undo_sole_grant(self, session: Session, attempt: Attempt, leaving: tuple[int, int]) -> None:
         """Undo a grant, such as a lock, whose caller has disconnected (SAFETY 51).
@@ -124,11 +125,11 @@ class Withdrawals:
         The grant is kept if a retry of the request may have delivered it to the caller.
         """
         if attempt.request:
-            record = self._answers.requests.get(attempt.request, self._runner.now_ns)
+            record = self._state.requests.get(attempt.request, self._state.now_ns)
             if record is None or record.sole_attempt != leaving:
                 return
-            self._answers.requests.remove(attempt.request)
+            self._state.requests.remove(attempt.request)
         self._notifications.tell_withdrawn(attempt.session, attempt.sequence, attempt.granted, attempt.revision)
-        self._runner.lines.keep(
-            session, Place(attempt.line, attempt.revision) if attempt.line else None, self._runner.now_ns
+        self._state.lines.keep(
+            session, Place(attempt.line, attempt.revision) if attempt.line else None, self._state.now_ns
         )

@@ -59,14 +59,15 @@ class Activation:
 
     def __init__(self, runner: Runner, answers: Answers, notifications: Notifications, scheduler: Scheduler) -> None:
         self._runner = runner
+        self._state = runner.state
         self._answers = answers
         self._notifications = notifications
         self._scheduler = scheduler
         self._registry = runner.registry
-        self._tables = runner.tables
-        self._sessions = runner.sessions
-        self._system = runner.system
-        self._timers = runner.timers
+        self._tables = runner.state.tables
+        self._sessions = runner.state.sessions
+        self._system = runner.state.system
+        self._timers = runner.state.timers
         self.is_trial = False  # whether this machine is a scratch copy, whose results are never replayed
         self.min_portions = 1  # ``check_fsm`` raises this on all its replicas, to interrupt small migrations too
         self.upgrade_work: dict[tuple[str, int], UpgradeWork] = {}  # by plugin and version; not replicated
@@ -80,34 +81,34 @@ class Activation:
         return BETWEEN_PORTIONS_NS
 
     def activate(self, command: Activate) -> None:
-        runner = self._runner
+        state = self._state
         name = command.fsm_name
         active, trial = self._system.manifest.get(name), self._system.trials.get(name)
         if active is not None and active.version >= command.version:
             return
-        if name not in runner.fsms or runner.level < levels.MIGRATES:
+        if name not in state.fsms or state.level < levels.MIGRATES:
             self.switch(command)
             return
-        if runner.paused or (
+        if state.paused or (
             trial and trial.failure and (trial.version, trial.digest) == (command.version, command.digest)
         ):
             return  # a duplicate proposal, or one that the leader repeats after the current migration
         error = self.stage(name, command.version)
         if error is not None:
-            runner.revision += 1
+            state.revision += 1
             self.note_failed(command, failure_of(error, RAISED))
             return
-        assert runner.successor is not None
-        runner.paused = name
+        assert state.successor is not None
+        state.paused = name
         self.note_progress(
-            name, Migration(command.version, command.digest, command.package, runner.successor.total_rows)
+            name, Migration(command.version, command.digest, command.package, state.successor.total_rows)
         )
         self.continue_migration()
 
     def continue_migration(self) -> None:
         """Run the next portion of the migration. Call this when its timer has fired, after all other due timers."""
-        runner = self._runner
-        name = runner.paused
+        runner, state = self._runner, self._state
+        name = state.paused
         row = self._system.migrations[name]
         if row.postponed is None:
             if row.trial:
@@ -118,11 +119,11 @@ class Activation:
             self._scheduler.catch_up(name, CATCH_UP_STEPS + max(0, self._system.postponed - row.postponed))
             row = replace(row, postponed=self._system.postponed)
         if row.postponed == 0:
-            runner.paused = ""
+            state.paused = ""
             runner.in_own_scope(partial(self._system.migrations.pop, name))
             return
         self.note_progress(name, row)
-        self._continue_at(runner.now_ns + BETWEEN_PORTIONS_NS)
+        self._continue_at(state.now_ns + BETWEEN_PORTIONS_NS)
 
     def _continue_at(self, at_ns: int) -> None:
         self._runner.in_own_scope(partial(self._timers.schedule, *TIMER, at_ns, self._registry.encode(Tick())))
@@ -133,7 +134,7 @@ class Activation:
         done = self.migrate_portion(row.done)
         if isinstance(done, BaseException):
             self.drop_successor()
-            self._runner.revision += 1
+            self._state.revision += 1
             self.note_failed(command, NOT_MIGRATED)
         elif done < row.total:
             return replace(row, done=done)
@@ -151,10 +152,10 @@ class Activation:
             self.drop_successor()
             self.note_progress(name, replace(row, postponed=self._system.postponed))
             if row.trial:
-                self._continue_at(self._runner.now_ns)
+                self._continue_at(self._state.now_ns)
 
     def drop_successor(self) -> None:
-        successor, self._runner.successor = self._runner.successor, None
+        successor, self._state.successor = self._state.successor, None
         if successor is not None:
             dropped = set(map(id, successor.staged))
             self._tables.consist_of([table for table in self._tables if id(table) not in dropped])
@@ -165,22 +166,22 @@ class Activation:
 
         ``on_upgraded`` is called after a successful ``upgrade``, while its transaction is open.
         """
-        runner = self._runner
+        runner, state = self._runner, self._state
         name = command.fsm_name
-        active, old = self._system.manifest.get(name), runner.fsms.get(name)
-        runner.revision += 1
-        first = runner.revision
+        active, old = self._system.manifest.get(name), state.fsms.get(name)
+        state.revision += 1
+        first = state.revision
         runner.trace.note_run(name)
         before = [table for table in self._tables if table.owner == name and not table.is_staged]
         error = self.upgrade(name, command.version)
         if error is not None:
             # The exception's class may differ between Python versions and between releases of the plugin.
-            is_named = runner.level < levels.IGNORES_ERROR_TEXTS
+            is_named = state.level < levels.IGNORES_ERROR_TEXTS
             self.note_failed(command, type(error).__name__ if is_named else failure_of(error, RAISED))
             return
         on_upgraded()
         self._tables.writer = SYSTEM
-        digest = required_digest(name, command.digest, runner.level)
+        digest = required_digest(name, command.digest, state.level)
         self._system.manifest[name] = ActiveVersion(command.version, digest, command.package)
         self._system.trials.pop(name, None)
         self._system.retired.pop(name, None)
@@ -193,15 +194,16 @@ class Activation:
                 "the plugin was upgraded to version {version}, which does not have this command",
                 version=command.version,
             )
-            self._answers.end_waits(name, runner.fsms[name].tags, why)
-            if active is not None and active.suspended and is_editable(name, runner.level):
+            self._answers.end_waits(name, state.fsms[name].tags, why)
+            if active is not None and active.suspended and is_editable(name, state.level):
                 self._notifications.unpark(name)  # the leader makes the missed calls in ``Scheduler.catch_up``
             elif active is not None and active.suspended:
-                paused, runner.paused = runner.paused, ""  # these notifications are older than the postponed ones
-                self._notifications.tell_missed(runner.fsms[name])
-                runner.paused = paused
+                # These notifications are older than the postponed ones.
+                paused, state.paused = state.paused, ""
+                self._notifications.tell_missed(state.fsms[name])
+                state.paused = paused
             kept = set(map(id, self._tables))
-            unused = set(local_indexes([old])) - set(local_indexes([runner.fsms[name]]))
+            unused = set(local_indexes([old])) - set(local_indexes([state.fsms[name]]))
             self.on_dropped([*(table for table in before if id(table) not in kept), *(one.entries for one in unused)])
         self._answers.deliver_effects()
 
@@ -213,7 +215,7 @@ class Activation:
         """
         trial = self._system.trials.get(command.fsm_name)
         if trial is None or (trial.version, trial.digest) != (command.version, command.digest):
-            trial = Trial(command.version, command.digest, self._runner.revision)
+            trial = Trial(command.version, command.digest, self._state.revision)
         failed = replace(trial, failure=error)
         self._runner.in_own_scope(lambda: self._system.trials.__setitem__(command.fsm_name, failed))
 
@@ -222,10 +224,10 @@ class Activation:
 
     def stage(self, name: str, version: int | type[FSM]) -> BaseException | None:
         """Add the empty tables of ``version`` beside those of the active version, or return why it cannot follow."""
-        runner = self._runner
+        runner, state = self._runner, self._state
 
         def run() -> Successor:
-            successor = Successor(self._make(name, version), runner.fsms[name])
+            successor = Successor(self._make(name, version), state.fsms[name])
             if why_not := why_rows_are_in_the_way(successor.new, self._tables, is_trial=self.is_trial):
                 raise TypeError(why_not)
             # If the version has an ``upgrade`` method, that may still replace the timers.
@@ -238,18 +240,18 @@ class Activation:
         if isinstance(result, Raised):
             return result.release()
         self._tables.commit()
-        runner.successor = result
+        state.successor = result
         for table in result.staged:
             self._tables.add(table)
         return None
 
     def migrate_portion(self, done: int) -> int | BaseException:
         """Convert the rows that follow the first ``done``. Return how many are done now, or the plugin's exception."""
-        runner = self._runner
-        successor, tables = runner.successor, self._tables
+        runner, state = self._runner, self._state
+        successor, tables = state.successor, self._tables
         assert successor is not None
         name = tables.writer = successor.old.fsm_name
-        context = AnswerContext(runner, name, runner.now_ns, runner.wall_ns)
+        context = AnswerContext(runner, name, state.now_ns, state.wall_ns)
         result = runner.attempt(runner.monitor.call, name, "migrates", self._as_successor, successor, done, context)
         if isinstance(result, Raised):
             return self._reported(result)
@@ -260,13 +262,13 @@ class Activation:
 
     def _as_successor(self, successor: Successor, done: int, context: AnswerContext) -> int:
         """Run a portion with the access that the new version will have to other plugins, and to its old tables."""
-        runner = self._runner
+        runner, state = self._runner, self._state
         name = successor.old.fsm_name
-        runner.fsms[name], runner.leaving = successor.new, successor.old
+        state.fsms[name], runner.leaving = successor.new, successor.old
         try:
             return successor.run_portion(done, self._tables, context, self.min_portions)
         finally:
-            runner.fsms[name], runner.leaving = successor.old, None
+            state.fsms[name], runner.leaving = successor.old, None
 
     def upgrade(self, name: str, version: int | type[FSM], *, is_rehearsal: bool = False) -> BaseException | None:
         """Switch a plugin to ``version``, with the tables that were staged for it, if any.
@@ -275,18 +277,18 @@ class Activation:
         the plugin's code raises, roll everything back and return the exception. The staged rows are then freed, unless
         this is a rehearsal.
         """
-        runner = self._runner
-        successor = runner.successor if runner.successor and runner.successor.old.fsm_name == name else None
-        if name in runner.fsms:
+        runner, state = self._runner, self._state
+        successor = state.successor if state.successor and state.successor.old.fsm_name == name else None
+        if name in state.fsms:
             runner.wake_all()  # undoing the upgrade restores the set of tables, so nothing else may add to it meanwhile
-        tables, fsms = [table for table in self._tables if not (successor and table.is_staged)], runner.fsms
+        tables, fsms = [table for table in self._tables if not (successor and table.is_staged)], state.fsms
         if successor is not None:
-            runner.successor = None
+            state.successor = None
             successor.unstage()
 
         def run() -> None:
             self._tables.consist_of(tables)  # reset, in case this is the retry after a RecursionError
-            runner.fsms = dict(fsms)
+            state.fsms = dict(fsms)
             runner.monitor.call(name, "upgrade", self._take_over, name, version, successor)
 
         result = runner.attempt(run)
@@ -296,7 +298,7 @@ class Activation:
             self._tables.size_bound += sum(table.size_bytes for table in successor.staged) if successor else 0
             return None
         self._tables.consist_of(tables)
-        runner.fsms = fsms
+        state.fsms = fsms
         if successor is not None:
             attach_indexes(successor.old)
             if not is_rehearsal:
@@ -306,41 +308,41 @@ class Activation:
     @contextmanager
     def undoing_upgrades(self) -> Iterator[None]:
         """Undo the calls of ``upgrade`` in this block when it ends. The caller takes care of any staged tables."""
-        runner = self._runner
+        runner, state = self._runner, self._state
         runner.wake_all()
-        tables, fsms, mark = list(self._tables), runner.fsms, runner.begin()
+        tables, fsms, mark = list(self._tables), state.fsms, runner.begin()
         yield
         runner.undo(mark)
         self._tables.consist_of(tables)
-        runner.fsms, runner.successor = fsms, None
+        state.fsms, state.successor = fsms, None
         for fsm in fsms.values():
             attach_indexes(fsm)
 
     def _take_over(self, name: str, version: int | type[FSM], successor: Successor | None) -> None:
-        runner = self._runner
-        old, conversions = runner.fsms.get(name), []
+        runner, state = self._runner, self._state
+        old, conversions = state.fsms.get(name), []
         if successor is not None:
             fresh = successor.new
         elif old is None and isinstance(version, int):
-            fresh = with_indexes_of_level(self._registry.make_lazily(name, version), runner.level)
+            fresh = with_indexes_of_level(self._registry.make_lazily(name, version), state.level)
         else:
             fresh = self._make(name, version)
-            conversions = [] if old is None else share_tables(fresh, old, runner.level)
+            conversions = [] if old is None else share_tables(fresh, old, state.level)
         others = [table for table in self._tables if table.owner != name]
         self._tables.consist_of([*others, *kept_by(fresh, self._tables), *all_tables(fresh)])
-        runner.fsms[name] = fresh
+        state.fsms[name] = fresh
         if old is None:
             return
         self._tables.writer = name
-        runner.context.enter(name, None, 0, runner.revision, None)
-        if runner.level >= levels.ROLLS_BACK:
+        runner.context.enter(name, None, 0, state.revision, None)
+        if state.level >= levels.ROLLS_BACK:
             runner.reset_parts()  # The leader's rehearsal must not count against the limits.
         convert_rows(conversions)
         runner.leaving = old
         work = self.upgrade_work[name, fresh.version] = UpgradeWork()
         work.discarded = successor.discarded if successor else frozenset()
         work.measure(partial(fresh.upgrade, old.version, runner.context), fresh, old, self._tables)
-        if isinstance(version, int) and (runner.level >= levels.MIGRATES or self.is_trial):
+        if isinstance(version, int) and (state.level >= levels.MIGRATES or self.is_trial):
             pending_work.check_commands(fresh, old, self._system, self._sessions, self._registry)
             answered = [(ticket.session, ticket.sequence) for ticket, *_ in runner.effects]
             pending_work.check_tickets(
@@ -349,12 +351,12 @@ class Activation:
 
     def _make(self, name: str, version: int | type[FSM]) -> FSM:
         fsm = self._registry.make(name, version) if isinstance(version, int) else version()
-        return with_indexes_of_level(fsm, self._runner.level)
+        return with_indexes_of_level(fsm, self._state.level)
 
     def _reported(self, raised: Raised) -> BaseException:
         error = raised.release()
         if issubclass(type(error), (Refused, TooLarge)):
-            self._runner.on_plugin_error(
+            self._runner.diagnostics.on_plugin_error(
                 error
             )  # ``attempt`` leaves these to a command's caller, but here there is none
         return error

@@ -157,9 +157,9 @@ class Trials:
                     if copy not in self._begun:
                         continue  # a newer trial has replaced it
                     self._begun.remove(copy)
-                    if copy.warning and copy.warning not in self._machine.warnings:
+                    if copy.warning and copy.warning not in self._machine.diagnostics.warnings:
                         _log.warning("%s", copy.warning)
-                        self._machine.warnings.append(copy.warning)
+                        self._machine.diagnostics.warnings.append(copy.warning)
                     if copy.generation == self._machine.generation:
                         self._results[copy.name] = VersionTried(
                             copy.name, copy.number, self._me.peer_id, self._me.incarnation, state, error
@@ -206,7 +206,7 @@ class _Copy:
     """
 
     def __init__(self, machine: Machine, command: TryVersion) -> None:
-        self.name, self.version, self.number = command.fsm_name, command.version, machine.revision
+        self.name, self.version, self.number = command.fsm_name, command.version, machine.state.revision
         self.generation = machine.generation
         quota = machine.system.quota
         self._free_bytes = (
@@ -232,7 +232,7 @@ class _Copy:
         self.warning = ""  # set if the upgrade would stall the cluster
         # Another plugin's timer may carry a command of this one. Released versions do not copy such timers, and would
         # therefore get another digest.
-        self._commands = (pack_bytes([self.name, 0, 0])[:-2],) if machine.level >= levels.MIGRATES else ()
+        self._commands = (pack_bytes([self.name, 0, 0])[:-2],) if machine.state.level >= levels.MIGRATES else ()
         self._tables = list(self._machine.tables)
         self._machine.activation.on_dropped = self._tables.extend
 
@@ -292,9 +292,9 @@ class _Copy:
             return unread
         filled = {table for table, rows in own_tables(old).items() if rows}
         skipped = yield from self._try_skipped(versions_between(type(old), new, machine.registry))
-        if machine.level >= levels.MIGRATES and (error := (yield from self._migrate(self.version))) is not None:
+        if machine.state.level >= levels.MIGRATES and (error := (yield from self._migrate(self.version))) is not None:
             return error
-        with at_level(machine.level):
+        with at_level(machine.state.level):
             if (error := machine.activation.upgrade(name, self.version)) is not None:
                 return error
         machine.tables.commit()
@@ -310,11 +310,11 @@ class _Copy:
         machine = self._machine
         if (error := machine.activation.stage(self.name, version)) is not None:
             return error
-        assert machine.successor is not None
-        machine.successor.is_trial = True
-        done, total, portions = 0, machine.successor.total_rows, 0
+        assert machine.state.successor is not None
+        machine.state.successor.is_trial = True
+        done, total, portions = 0, machine.state.successor.total_rows, 0
         while done < total:
-            with at_level(max(machine.level, levels.MIGRATES)):  # skipped versions are tried at lower levels too
+            with at_level(max(machine.state.level, levels.MIGRATES)):  # skipped versions are tried at lower levels too
                 result = machine.activation.migrate_portion(done)
             if isinstance(result, BaseException):
                 return result

@@ -859,7 +859,7 @@ def test_delete_stops_a_job_but_keeps_its_history() -> None:
     assert not runner.has_one
     assert states(replica) == ["OK"]
     assert replica.query(GetJob("job")) is None
-    assert replica.machine.next_wall_deadline_ns() is None
+    assert replica.machine.state.timers.next_wall_deadline_ns() is None
 
 
 def test_delete_ends_pending_ticks_and_retries() -> None:

@@ -161,10 +161,10 @@ def test_a_tick_is_skipped_once_the_earlier_run_shows_a_sign_of_life(sign):
     replica, runner, assigned = running()
     listener = Listener(replica, "f")
     replica.advance(10)
-    assert replica.machine.awaits_sessions() and not listener.heard.is_done
+    assert replica.machine.session_runner.roll_calls.is_any_awaited() and not listener.heard.is_done
     replica.renew(runner.session) if sign == "keepalive" else runner.finish(assigned)
     assert [(row.scheduled_at, row.reason) for row in listener.report_all()] == [(at(20), "overlap")]
-    assert not replica.machine.awaits_sessions() and not runner.has_one
+    assert not replica.machine.session_runner.roll_calls.is_any_awaited() and not runner.has_one
 
 
 def test_a_triggered_tick_is_skipped_at_once():

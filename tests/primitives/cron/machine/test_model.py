@@ -353,7 +353,7 @@ class CronAgainstModel(RuleBasedStateMachine):
     @rule(place=st.integers(0, 2))
     def serve(self, place: int) -> None:
         runner = self.runners[place]
-        first = "ab"[(self.replica.machine.revision + 1) % 2] if self.level > 1 else "a"
+        first = "ab"[(self.replica.machine.state.revision + 1) % 2] if self.level > 1 else "a"
         reply = runner.session.run(Serve())
         if runner.waits:
             with pytest.raises(errors.InvalidCommand):

@@ -23,7 +23,7 @@ class Logging(Harness):
 
     def commit(self, items):
         super().commit(items)
-        self.lines += [message for _, _, message in self.machine.log_lines]
+        self.lines += [message for _, _, message in self.machine.runner.log_lines]
 
     def metric(self, name, job="job"):
         return self.measured(f"tauraft_cron_{name}").get((("cron", job),))
@@ -192,7 +192,7 @@ def test_runs_without_a_process_are_reported_together_after_five_to_six_seconds(
     replica.advance(5)
     assert replica.lines == []
     replica.advance(0.25)
-    assert len(replica.machine.log_lines) == 3
+    assert len(replica.machine.runner.log_lines) == 3
 
 
 def test_a_process_that_starts_in_time_is_not_told_that_there_was_no_process():

@@ -58,7 +58,7 @@ class CheckedReplica(Harness):
 
     def commit(self, items: list[Item]) -> None:
         raised: list[BaseException] = []
-        self.machine.on_plugin_error = raised.append
+        self.machine.diagnostics.on_plugin_error = raised.append
         super().commit(items)
         if raised:
             raise raised[0]
@@ -91,11 +91,11 @@ class RandomUse:
 
     @property
     def is_new(self) -> bool:
-        return self.replica.machine.level >= 4
+        return self.replica.machine.state.level >= 4
 
     @property
     def has_batches(self) -> bool:
-        return self.replica.machine.level >= 5
+        return self.replica.machine.state.level >= 5
 
     def step(self) -> None:
         self.begun |= {token: run for token, run in self.cron.runs.items() if run.is_started}
@@ -127,14 +127,14 @@ class RandomUse:
             choose(("forbid", "allow", "allow", "queue_one", "replace")),
             retries,
             timeout=choose((None, None, 4.0)),
-            jitter=choose((0.0, 4.5 if self.replica.machine.level >= 8 else 0.0, 1.5)),
+            jitter=choose((0.0, 4.5 if self.replica.machine.state.level >= 8 else 0.0, 1.5)),
         )
-        if self.replica.machine.level >= 5 and self.random.random() < 0.4:
+        if self.replica.machine.state.level >= 5 and self.random.random() < 0.4:
             once = read_spec(START + timedelta(seconds=self.random.randrange(60)))
             changes = tuple(self.random.sample(("spec", "function", "retries", "overlap", "run_on"), 3))
             self.send(self.operator, m.Update(job, changes, once, policy, m.Plan(function)))
         elif self.is_new and (function or choose((True, False))):
-            plan = m.Plan(function, f'{{"version":{self.replica.machine.revision}}}')
+            plan = m.Plan(function, f'{{"version":{self.replica.machine.state.revision}}}')
             self.send(self.operator, m.Put(job, choose(SCHEDULES), policy, plan, choose((True, False))))
         else:
             self.send(self.operator, m.Declare(job, choose(SCHEDULES), policy))
@@ -142,7 +142,7 @@ class RandomUse:
     def manage(self) -> None:
         choose, job = self.random.choice, self.random.choice(self.jobs)
         commands = [m.Trigger(job), m.Trigger(job), m.Pause(job, True), m.Pause(job, False), m.Pause(job, False)]
-        if self.replica.machine.level >= levels.NEWEST:
+        if self.replica.machine.state.level >= levels.NEWEST:
             commands.append(m.UpdateZones())
         delete = m.Delete(job, choose((True, False)), choose((True, False))) if self.is_new else m.Delete(job)
         if self.is_new and self.random.random() < 0.3:
@@ -164,7 +164,7 @@ class RandomUse:
         random, is_first = self.random, session is not None
         session = session or random.choice(self.processes)
         functions = tuple(random.sample(FUNCTIONS, random.choice((2, 3, 3) if is_first else (0, 1, 2, 3))))
-        adds = not is_first and self.replica.machine.level >= 3 and random.random() < 0.3
+        adds = not is_first and self.replica.machine.state.level >= 3 and random.random() < 0.3
         limited = functions[: random.randrange(3)] if self.has_batches else ()
         limits = tuple(m.Limits(one, random.choice((1, 1, 2, None)), random.choice((None, 3.0))) for one in limited)
         self.send(session, m.Register(functions, Owner(0, random.choice(("red", "blue")), "host", 1), adds, limits))
@@ -242,13 +242,13 @@ class RandomUse:
     def pass_time(self) -> None:
         seconds = self.random.uniform(0, 3)
         self.replica.advance(seconds, wall_seconds=seconds + self.random.choice((0,) * 9 + (11,)))
-        if self.replica.machine.level >= 8:
+        if self.replica.machine.state.level >= 8:
             self.replica.renew(*self.random.sample(self.processes, 1))
             if self.random.random() < 0.5:
                 self.replica.advance(0, wall_seconds=9)  # an outage, in which cluster time stands still
 
     def disturb(self) -> None:
-        level = self.replica.machine.level
+        level = self.replica.machine.state.level
         match self.random.choice(("snapshot", "clock", "evict", "level", "level")):
             case "snapshot":
                 self.replica.restore()

@@ -41,7 +41,7 @@ def test_a_finished_schedule_is_deleted_with_its_history_after_30_days():
     assert states(replica) == ["OK"]
     wait(replica, 0.2)
     assert [name for name in Tables.__annotations__ if len(getattr(replica.fsm(Cron), name))] == ["forgotten"]
-    assert replica.machine.next_wall_deadline_ns() is None
+    assert replica.machine.state.timers.next_wall_deadline_ns() is None
 
 
 @pytest.mark.parametrize("reason", ["own function", "paused", "moved", "unfinished", "level 7"])

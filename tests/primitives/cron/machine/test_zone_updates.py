@@ -218,7 +218,7 @@ def test_each_day_has_one_run_whenever_the_rules_change(spec, seed):
 def test_a_run_that_new_rules_put_into_the_past_is_not_skipped():
     replica = Harness(Cron)
     send(replica, Declare("job", in_place("0 9 * * *", rules(8, "2025a")), Policy(misfire="skip")))
-    replica.advance(found(replica, "job").next_at.timestamp() - replica.machine.wall_ns / 1e9 - 1_800)
+    replica.advance(found(replica, "job").next_at.timestamp() - replica.machine.state.wall_ns / 1e9 - 1_800)
     send(replica, UpdateZones((rules(7, "2026a"),)))
     (tick,) = replica.query(History("job"))
     assert (tick.scheduled_at.hour, tick.state) == (16, "FIRED")

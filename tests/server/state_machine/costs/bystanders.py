@@ -57,7 +57,7 @@ class World(Meter):
         # Scheduling takes a shortcut while a clock has few timers, so every world has enough to do without it.
         for is_wall, number in product((False, True), range(AT_ONCE)):
             timer = SYSTEM, f"{is_wall}/{number}", END, encode_message(Tick()), "wall" if is_wall else "cluster"
-            self.machine._runner.in_own_scope(partial(self.machine.timers.schedule, *timer))
+            self.machine.runner.in_own_scope(partial(self.machine.state.timers.schedule, *timer))
         names = [f"{'az'[number % 2]}{number:03}" for number in range(count)]
         self._add_expired(names)
         for name in names:

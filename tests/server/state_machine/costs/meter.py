@@ -35,10 +35,10 @@ class Meter(Harness):
         self.handled: set[Handler] = set()  # the (plugin, tag) pairs of the measured steps
         self.withdrawn: set[Handler] = set()
         self.errors: list[BaseException] = []
-        self.machine.monitor.observer = self
-        self.machine.on_plugin_error = self.errors.append
+        self.machine.runner.monitor.observer = self
+        self.machine.diagnostics.on_plugin_error = self.errors.append
         # A checkpoint hashes the rows that earlier commands have changed, so it is no cost of the current one.
-        self.machine.checkpoints.is_due = lambda now_ns, changed_rows: False  # type: ignore[method-assign]
+        self.machine.answers.checkpoints.is_due = lambda now_ns, changed_rows: False  # type: ignore[method-assign]
 
     def entering(self, handler: Handler) -> None:
         if self.costs is not None:

@@ -425,10 +425,8 @@ def signing_in(world: World) -> None:
     assert world.ask(console.WhoVisits(hash_of("visit"))) and world.ask(console.WhereServed())
     world.run(me, console.Leave("visit"))
     # A code lasts longer than the bystanders' request ids, so its timer is set anew.
-    timers, expire = world.machine.timers, encode_message(console.Expire(hash_of("unused")))
-    world.machine._runner.in_own_scope(
-        lambda: timers.schedule(console.CONSOLE, hash_of("unused"), world.now_ns, expire)
-    )
+    timers, expire = world.machine.state.timers, encode_message(console.Expire(hash_of("unused")))
+    world.machine.runner.in_own_scope(lambda: timers.schedule(console.CONSOLE, hash_of("unused"), world.now_ns, expire))
     world.pass_time(1)
     world.end(me)
 
@@ -436,8 +434,8 @@ def signing_in(world: World) -> None:
 def sessions(world: World) -> None:
     machine = world.machine
     world.own(system.Open(b"nonce", b"", 2 * SECOND_NS, "peer", "host", 1, None, presence="presence"))
-    number = machine.revision
-    world.own(system.Rest("peer", ((number, 1, machine.revision),)))
+    number = machine.state.revision
+    world.own(system.Rest("peer", ((number, 1, machine.state.revision),)))
     world.own(system.EndRest(((number, 1, 0),)))
     world.own(system.KeepAlive(((number, 2),)))
     assert world.ask(ListSessions(0, 2)).sessions
@@ -495,9 +493,9 @@ def upkeep(world: World) -> None:
 def quota(world: World) -> None:
     machine = world.machine
     for name in (queues.QUEUES, cron.CRON, semaphores.SEMAPHORES):
-        evicted = machine.evicted_records
+        evicted = machine.counts.evicted_records
         world.own(system.EvictHistory(name, largest_first(machine.tables, machine.active_fsms())[name] - 1, 0))
-        assert machine.evicted_records == evicted + 1
+        assert machine.counts.evicted_records == evicted + 1
     world.own(system.AdaptQuota(1 << 30))
     world.own(system.SetQuota(1, False))
     world.run(world.busy, locks.Acquire("from the reserve"))

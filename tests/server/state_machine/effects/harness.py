@@ -14,16 +14,23 @@ def whole_state(machine):
         (replace(one, acknowledged=None, places=None, answers={}, tickets={}, shared_waits=None), one.encode())
         for one in machine.sessions
     ]
-    requests = list(machine.requests.records.values()), machine.requests.digest
+    requests = list(machine.state.requests.records.values()), machine.state.requests.digest
     rows = machine.tables.digest(), machine.tables.size_bytes()
-    return machine._runner.counters(), machine.paused, machine._runner.quota_bytes, rows, sessions, requests
+    return (
+        machine.runner.state.counters(),
+        machine.state.paused,
+        machine.runner.state.quota_bytes,
+        rows,
+        sessions,
+        requests,
+    )
 
 
 def frames_of(machine):
     """Return the last entry's changes as watches see them."""
     frames = [
         frame._replace(changes=[change for change in frame.changes if change[0] not in TIMER_TABLES])
-        for frame in machine._runner.changes
+        for frame in machine.runner.changes
     ]
     return [frame for frame in frames if frame.changes]
 

@@ -67,4 +67,4 @@ class Members(Preparing):
 
 
 def club(machine):
-    return machine._fsms[NAME]
+    return machine.state.fsms[NAME]

@@ -78,7 +78,7 @@ def test_preparing_changes_nothing_and_writing_gives_the_state_of_a_direct_run(r
 def test_a_handler_runs_once_and_need_not_be_deterministic():
     replica = Preparing(Shop, is_deterministic=False)
     code = replica.open().run(Shop.new_code()).value
-    assert replica.follower.answer(Shop.all_codes()) == replica.query(Shop.all_codes()) == [code]
+    assert replica.follower.runner.answer(Shop.all_codes()) == replica.query(Shop.all_codes()) == [code]
 
 
 def test_an_entry_is_prepared_on_the_state_after_those_in_flight(replica):
@@ -139,7 +139,7 @@ def test_the_pieces_of_a_deposed_leader_have_no_effect(replica):
 def test_effects_that_were_made_for_another_state_are_noticed(replica):
     alice = replica.open()
     (batch,) = replica.pieces(replica.prepare([item_of(alice, 1, Shop.add(0, 1))]).effects)
-    replica.follower.revision += 1
+    replica.follower.state.revision += 1
     (told, _), (told_by_follower, _) = replica.append(batch)
     assert told and replica.machine.receipts.difference is None
     assert not told_by_follower and replica.follower.receipts.difference is not None

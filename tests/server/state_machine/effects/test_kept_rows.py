@@ -227,7 +227,7 @@ def test_the_console_pages_through_kept_keys_and_rows(members):
 
 def test_a_read_of_the_past_sees_kept_rows_as_a_handler_does(members):
     members.store("orders", "held", HELD)
-    revision, log = members.old.revision, members.old.change_log
+    revision, log = members.old.state.revision, members.old.change_log
     members.run(members.new, lambda fsm, *_: [table.clear() for table in fsm.tables()])
     orders, totals = (log.at(members.old.tables[name], revision) for name in (ORDERS, "acme.orders/totals"))
     assert orders.get("paid").count == 1 and [row.count for _, row in orders.range("p")] == [1, 3]

@@ -47,7 +47,7 @@ def test_a_plain_entry_leaves_third_party_timers_and_expired_sessions_to_a_later
     assert not may_be_plain(replica)
     apply_plain(replica, KeepAlive(((bob.id, 1),)))
     shop = replica.fsm(Shop)
-    assert replica.machine.timers.count_of("tauraft.kv") == 0  # it has passed the timers before it
+    assert replica.machine.state.timers.count_of("tauraft.kv") == 0  # it has passed the timers before it
     assert not shop.totals and shop.line and replica.machine.sessions.get(bob.id) is not None
     replica.system(Tick())
     assert shop.totals and not shop.line and list(shop.left) == [bob.id]
@@ -63,7 +63,7 @@ def test_the_timers_of_keys_locks_and_renewed_sessions_need_no_prepared_entry(re
     replica.now_ns += int(2.5 * SECOND_NS)
     assert may_be_plain(replica)
     (timed_out,), _ = apply_plain(replica, Tick())
-    assert timed_out.session == bob.id and not replica.machine.timers.is_any_due(replica.now_ns, replica.wall_ns)
+    assert timed_out.session == bob.id and not replica.machine.state.timers.is_any_due(replica.now_ns, replica.wall_ns)
 
 
 def test_only_a_fenced_write_needs_a_plugin_that_issues_tokens(replica):
@@ -78,7 +78,7 @@ def test_only_a_fenced_write_needs_a_plugin_that_issues_tokens(replica):
 
 def test_a_structural_entry_does_not_move_the_clock_past_a_timer_that_it_skips(replica):
     replica.open().run(Shop.add_later(0, 1))
-    before_ns = replica.machine.now_ns
+    before_ns = replica.machine.state.now_ns
     replica.now_ns += 2 * SECOND_NS
     replica.append(replica.batch([], skips_timers=True))
-    assert replica.machine.now_ns == before_ns and not replica.fsm(Shop).totals
+    assert replica.machine.state.now_ns == before_ns and not replica.fsm(Shop).totals

@@ -69,7 +69,7 @@ def test_wall_time_in_a_query_counts_as_a_read_of_the_time():
     harness = Harness(doing(None))
     harness.query(Count())
     harness.query(Clock())
-    assert harness.machine.time_reads == 1
+    assert harness.machine.counts.time_reads == 1
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,10 @@ def test_run_has_the_same_effect_with_a_typed_message_as_with_its_bytes(part, ex
     typed, answer = played(lambda context: context.run(part))
     encoded, other = played(lambda context: decode_answer(part, context.run(encode_message(part))))
     assert answer == other == expected
-    assert (typed.query(Count()), typed.machine.revision) == (encoded.query(Count()), encoded.machine.revision)
+    assert (typed.query(Count()), typed.machine.state.revision) == (
+        encoded.query(Count()),
+        encoded.machine.state.revision,
+    )
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def reports(replica: Harness, session: SessionOf, commands: list[Report]) -> lis
     start, found = replica.machine.applied_index, {}
     for command in [*commands, None, None]:
         replica.advance(1) if command is None else session.run(command)
-        index, digest = replica.machine.checkpoints.answer(0)
+        index, digest = replica.machine.answers.checkpoints.answer(0)
         if index > start:
             found[index] = digest
     return list(found.items())
@@ -96,7 +96,7 @@ def test_only_below_level_4_are_checkpoints_placed_by_identity_as_released_membe
     has_checkpoint = []
     for replica, session in fleets(level):
         session.run(Report(ROWS_BETWEEN))
-        checkpoints, index = replica.machine.checkpoints, replica.machine.applied_index
+        checkpoints, index = replica.machine.answers.checkpoints, replica.machine.applied_index
         has_checkpoint.append(checkpoints.answer(index)[0] == index)
         assert checkpoints.parts(index) is None, "no verdict may be based on it"
     assert has_checkpoint == expected

@@ -46,7 +46,7 @@ def refusals_of(fire, command=None):
             fire()
 
     replica, reported = Harness(Alarm), []
-    replica.machine.on_refused_timer = reported.append
+    replica.machine.diagnostics.on_refused_timer = reported.append
     assert replica.open().run(Alarm.begin()).value is None
     replica.advance(1)
     return [(one.command, one.code) for one in reported]
@@ -61,7 +61,7 @@ async def test_a_member_logs_each_kind_of_refused_command_once(world, caplog):
         await trio.sleep(0.5)
     assert caplog.text.count("the timer for") == 2
     assert "acme.fees/charge was refused with 'no-credit' (the account is empty)" in caplog.text
-    assert not world.nodes[0].replica.machine.warnings
+    assert not world.nodes[0].replica.machine.diagnostics.warnings
 
 
 def test_the_report_does_not_create_the_error_again():

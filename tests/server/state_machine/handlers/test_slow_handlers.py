@@ -104,7 +104,7 @@ class NextIndex(Index, name=NAME, version=2):
 
 def monitored() -> Harness:
     replica = Harness(Index)
-    replica.machine.monitor = HandlerMonitor("/raft/app", Clock.read)
+    replica.machine.runner.monitor = HandlerMonitor("/raft/app", Clock.read)
     return replica
 
 
@@ -121,13 +121,13 @@ def test_every_kind_of_handler_is_timed() -> None:
     replica.registry.add(NextIndex)
     assert replica.machine.activation.upgrade(NAME, 2) is None
     names = ["Rebuild", "withdraws", "session_ended", "Search", "measurements", "upgrade"]
-    assert list(replica.machine.monitor.slow) == [(NAME, name) for name in names]
+    assert list(replica.machine.runner.monitor.slow) == [(NAME, name) for name in names]
 
 
 def test_a_slow_nested_command_is_reported_instead_of_its_caller() -> None:
     replica = monitored()
     replica.open().run(Nested())
-    assert list(replica.machine.monitor.slow) == [(NAME, "Rebuild")]
+    assert list(replica.machine.runner.monitor.slow) == [(NAME, "Rebuild")]
 
 
 def test_a_slow_handler_is_logged_once_a_minute_and_forgotten_after_an_hour(caplog: pytest.LogCaptureFixture) -> None:
@@ -136,9 +136,9 @@ def test_a_slow_handler_is_logged_once_a_minute_and_forgotten_after_an_hour(capl
     for _ in range(31):
         alice.run(Rebuild())
     assert caplog.text.count("/raft/app: the handler acme.index/Rebuild took 2.00 s") == 2
-    assert replica.machine.monitor.recently_slow()[NAME, "Rebuild"].count == 31
+    assert replica.machine.runner.monitor.recently_slow()[NAME, "Rebuild"].count == 31
     Clock.now_ns += RECENT_NS
-    assert not replica.machine.monitor.recently_slow()
+    assert not replica.machine.runner.monitor.recently_slow()
 
 
 def test_a_slow_handler_is_in_the_metrics_and_the_findings(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -65,12 +65,12 @@ def run_and_replay(command, before, after):
 @pytest.mark.parametrize("tokens", [0, 3])
 def test_a_command_ends_at_its_original_revision(tokens):
     first, replay = run_and_replay(Order(), shop(tokens=1), shop(tokens=tokens))
-    assert (replay.revision, replay.receipts.difference) == (first.revision, None)
+    assert (replay.state.revision, replay.receipts.difference) == (first.state.revision, None)
 
 
 def test_revisions_are_never_taken_back_from_a_plugin_that_issues_tokens():
     first, replay = run_and_replay(Order(), shop(IssuesTokens, tokens=1), shop(IssuesTokens, tokens=3))
-    assert replay.revision == first.revision + 2
+    assert replay.state.revision == first.state.revision + 2
     assert (replay.receipts.difference.what, replay.receipts.difference.suspects) == (REVISIONS, {SHOP})
 
 
@@ -84,13 +84,13 @@ def test_revisions_are_never_taken_back_from_tokens_that_the_end_of_a_session_is
     first.open().end()
     replay.machine.receipts.expect(first.machine.receipts.unlogged.values(), replay.machine.applied_index)
     replay.open().end()
-    assert replay.machine.revision == first.machine.revision + 2
+    assert replay.machine.state.revision == first.machine.state.revision + 2
     assert replay.machine.receipts.difference.suspects == {SHOP}
 
 
 def test_a_plugin_that_issues_fewer_tokens_skips_the_unused_revisions():
     first, replay = run_and_replay(Order(), shop(IssuesTokens, tokens=3), shop(IssuesTokens, tokens=1))
-    assert (replay.revision, replay.receipts.difference) == (first.revision, None)
+    assert (replay.state.revision, replay.receipts.difference) == (first.state.revision, None)
 
 
 @pytest.mark.parametrize(("before", "after"), [(0, 1), (1, 0), (1, 2)])
@@ -115,7 +115,7 @@ def test_another_command_that_a_timer_runs_in_a_second_plugin_is_a_difference():
 
 def test_the_same_nested_command_for_a_second_plugin_is_no_difference():
     first, replay = run_and_replay(Order(), shop(takes=1), shop(takes=1, tokens=2))
-    assert (replay.revision, replay.receipts.difference) == (first.revision, None)
+    assert (replay.state.revision, replay.receipts.difference) == (first.state.revision, None)
 
 
 @pytest.mark.parametrize("parts", [(Order(), Take(1)), (Take(1), Order())], ids=["first", "last"])

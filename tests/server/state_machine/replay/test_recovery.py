@@ -45,7 +45,7 @@ def entry_of(step):
 )
 def test_only_unambiguous_session_ids_are_inferred(log, ids):
     machine = Machine(Registry())
-    machine.revision = 3
+    machine.state.revision = 3
     assert certain_session_ids(map(entry_of, log), machine) == ids
 
 
@@ -64,14 +64,14 @@ def test_a_plugin_can_be_left_out_while_it_is_being_migrated():
     finish(replica)
     machine.drop_left_out()
     replica.restore()
-    assert not replica.machine.paused and not [table for table in replica.machine.tables if table.owner == NAME]
+    assert not replica.machine.state.paused and not [table for table in replica.machine.tables if table.owner == NAME]
     assert NAME not in replica.machine.system.manifest and not replica.machine.system.retired
 
 
 def test_a_due_timer_of_a_plugin_whose_code_is_missing_is_kept():
     replica, registry = started(), Registry()
-    timers, payload = replica.machine.timers, encode_message(Write(1, "a/b"))
-    replica.machine._runner.in_own_scope(lambda: timers.schedule(NAME, "due", replica.now_ns + 1, payload))
+    timers, payload = replica.machine.state.timers, encode_message(Write(1, "a/b"))
+    replica.machine.runner.in_own_scope(lambda: timers.schedule(NAME, "due", replica.now_ns + 1, payload))
     registry.keeps_unknown = True
     continue_in(RecoveryMachine(registry), replica)
     replica.advance(1)

@@ -97,7 +97,7 @@ def test_a_session_needs_its_secret_and_its_openers_rank(replica: Harness, a: Se
 
 def test_attached_and_detached_sessions_cannot_be_used_as_each_other(replica: Harness, a: SessionOf) -> None:
     replica.system(Open(b"nonce", sha256(SECRET).digest(), 10 * SECOND_NS, "http", "host", 1, None))
-    attached, detached = replica.machine.revision, Caller.open(a)
+    attached, detached = replica.machine.state.revision, Caller.open(a)
     assert code_of(Caller(attached, SECRET, Rank.MEMBER).keep_alive(a)) == SESSION_GONE
     assert replica.machine.sessions.may_attach(attached, SECRET, "http")
     assert not replica.machine.sessions.may_attach(detached.session, SECRET, "detached/client")
@@ -105,7 +105,7 @@ def test_attached_and_detached_sessions_cannot_be_used_as_each_other(replica: Ha
 
 def test_only_a_member_may_act_for_others(replica: Harness) -> None:
     replica.system(Open(b"nonce", b"", 10 * SECOND_NS, "peer", "host", 1, None, "", Rank.OPERATOR))
-    operator = SessionOf(replica, replica.machine.revision)
+    operator = SessionOf(replica, replica.machine.state.revision)
     assert code_of(Caller(rank=Rank.MEMBER).run(operator, Add("n"))) == "not-authorized"
 
 
@@ -204,9 +204,9 @@ def test_a_sessionless_command_cannot_act_as_the_gateway_or_a_timer(replica: Har
 def test_a_command_without_a_session_takes_one_revision_and_wakes_waiters(
     replica: Harness, a: SessionOf, caller: Caller
 ) -> None:
-    before = replica.machine.revision
-    assert Caller().run(a, Put("k", b"v")).value == before + 1 == replica.machine.revision
-    assert not replica.machine.requests.records
+    before = replica.machine.state.revision
+    assert Caller().run(a, Put("k", b"v")).value == before + 1 == replica.machine.state.revision
+    assert not replica.machine.state.requests.records
     taken = caller.run(a, TakeItems("q", wait=True), wait_s=5)
     Caller().run(a, Transaction((encode_message(Enqueue("q", b"job")),)))
     caller.run(a, Ack(taken.value[0].token))
@@ -235,12 +235,12 @@ def test_a_retry_at_any_gateway_gets_the_first_answer_until_the_window_ends(
     assert caller.run(b, Add("n"), "id").value == 1
     assert code_of(caller.run(b, Add("n", 2), "id")) == "request-id-reused"
     replica.advance(0.02)
-    assert not replica.machine.requests.records
+    assert not replica.machine.state.requests.records
     assert caller.run(b, Add("n"), "id").value == 2
 
 
 def test_a_refusal_is_repeated_even_if_the_command_would_now_succeed(replica: Harness, a: SessionOf) -> None:
-    create = PutIf("k", b"second", if_revision=replica.machine.revision + 2)
+    create = PutIf("k", b"second", if_revision=replica.machine.state.revision + 2)
     assert code_of(Caller().run(a, create, "id")) == "compare-failed"
     assert Caller().run(a, Put("k", b"first")).value == create.if_revision
     assert code_of(Caller().run(a, create, "id")) == "compare-failed"
@@ -277,7 +277,7 @@ def test_the_ledger_shrinks_with_the_quota(
     replica.restore()
     for number in range(64):
         Caller().run(a, swap, str(number))
-    records = replica.machine.requests.records.values()
+    records = replica.machine.state.requests.records.values()
     # There is space for half of the answers, and one name may use three quarters of that.
     assert (len(records), sum(record.data is not None for record in records)) == (kept, kept * 3 // 8)
 
@@ -285,7 +285,7 @@ def test_the_ledger_shrinks_with_the_quota(
 def test_the_ledger_is_dropped_with_the_rows_to_make_room_for_a_snapshot(replica: Harness, a: SessionOf) -> None:
     Caller().run(a, Add("n"), "id")
     replica.machine.discard_rows()
-    assert not replica.machine.requests.records
+    assert not replica.machine.state.requests.records
 
 
 def test_a_request_whose_answer_did_not_fit_does_not_run_again(

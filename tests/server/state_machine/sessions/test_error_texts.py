@@ -16,8 +16,7 @@ from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.limits import MAX_ERROR_BYTES
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Transaction
-from tauraft.server.state_machine import apply
-from tauraft.server.state_machine.sessions import answers, request_ledger, stored_errors
+from tauraft.server.state_machine.sessions import answers, request_ledger, session_commands, stored_errors
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Put, PutIf, Transact
 from tests.primitives.harness import Harness, Reply, SessionOf
@@ -159,7 +158,7 @@ def test_the_class_of_the_exception_that_fails_an_upgrade_is_not_stored() -> Non
 def test_a_session_reaches_its_limit_at_the_same_command_with_any_wording(
     monkeypatch: pytest.MonkeyPatch, is_delegated: bool, is_restarted: bool
 ) -> None:
-    for module in (apply, answers):
+    for module in (session_commands, answers):
         monkeypatch.setattr(module, "MAX_SESSION_BYTES", 10_000)
     found = []
     for text in (*WORDINGS, *UNUSUAL_WORDINGS):
@@ -181,7 +180,7 @@ def test_a_session_reaches_its_limit_at_the_same_command_with_any_wording(
 def test_errors_that_were_stored_before_level_4_count_regardless_of_their_text_afterwards(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(apply, "MAX_SESSION_BYTES", 3_000)
+    monkeypatch.setattr(session_commands, "MAX_SESSION_BYTES", 3_000)
     replica, session = shop(WORDINGS[1], level=3)
     assert [code_of(session.run(Buy())) for _ in range(2)] == ["sold-out", "too-many-outstanding"]
     replica.raise_level(4)
@@ -199,7 +198,7 @@ def test_the_ledger_keeps_the_same_answers_with_any_wording(monkeypatch: pytest.
             Caller().run(session, command, str(place))
             replica.restore()
         found.append([code_or_none(Caller().run(session, one, str(place))) for place, one in enumerate(commands)])
-        assert sum(len(record.data or b"") for record in replica.machine.requests.records.values()) < 7_500
+        assert sum(len(record.data or b"") for record in replica.machine.state.requests.records.values()) < 7_500
     assert found == [["sold-out", "sold-out", None, "sold-out", "answer-not-kept", "sold-out"]] * 4
 
 
@@ -237,4 +236,4 @@ def test_below_level_4_a_checkpoint_is_not_reported_if_its_errors_may_depend_on_
         replica.raise_level(4)
     for expected in (is_reported, True):
         replica.advance(1)
-        assert (replica.machine.checkpoints.answer(0)[0] == replica.machine.applied_index) is expected
+        assert (replica.machine.answers.checkpoints.answer(0)[0] == replica.machine.applied_index) is expected

@@ -177,13 +177,13 @@ def test_an_immediate_answer_consumes_the_saved_queue_position() -> None:
     scene.holder.run(StopWaiting())
     assert scene.poll().value is None
     scene.poll()
-    assert scene.revisions() == [scene.replica.machine.revision]
+    assert scene.revisions() == [scene.replica.machine.state.revision]
 
 
 def test_a_poll_that_a_hold_off_defers_gets_the_saved_queue_position_when_it_runs() -> None:
     scene = Scene()
     scene.replica.advance(11)
-    scene.replica.machine.hold_off(SECOND_NS)
+    scene.replica.machine.hold_off.begin(SECOND_NS)
     scene.poll()
     assert scene.line() == ["rival"]
     scene.replica.advance(1)
@@ -223,12 +223,12 @@ def test_a_non_blocking_request_preserves_a_queue_position_but_creates_none() ->
 def test_a_queue_position_is_scoped_to_one_session_and_one_queue() -> None:
     scene = Scene(Stand("a"))
     scene.replica.advance(11)
-    now = scene.replica.machine.revision
+    now = scene.replica.machine.state.revision
     scene.caller.run(scene.gateway, Stand("b"), wait_s=10)
     assert scene.revisions() == [now + 1]
     scene.caller = Caller.open(scene.gateway, b"t" * 32)
     scene.poll()
-    assert scene.revisions() == [scene.replica.machine.revision]
+    assert scene.revisions() == [scene.replica.machine.state.revision]
 
 
 @pytest.mark.parametrize(
@@ -278,5 +278,5 @@ def test_a_polling_caller_does_not_hide_a_long_wait_from_the_metrics() -> None:
     scene.replica.advance(11)
     scene.poll()
     machine = scene.replica.machine
-    samples = {sample.name: sample.value for sample in machine.measurements(machine.now_ns + SECOND_NS)}
+    samples = {sample.name: sample.value for sample in machine.runner.measurements(machine.state.now_ns + SECOND_NS)}
     assert samples["tauraft_lock_wait_seconds"] >= 11

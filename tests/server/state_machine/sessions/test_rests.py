@@ -21,7 +21,7 @@ def desk() -> Harness:
 
 def resting(desk: Harness, serial: int = 5) -> SessionOf:
     session = desk.open(ttl_s=TTL_S)
-    desk.system(Rest("member", ((session.id, serial, desk.machine.revision),)))
+    desk.system(Rest("member", ((session.id, serial, desk.machine.state.revision),)))
     return session
 
 
@@ -40,7 +40,7 @@ def test_a_resting_session_expires_after_the_rest_plus_its_ttl(desk: Harness) ->
 
 
 def test_a_session_does_not_rest_if_anything_happened_since_its_member_checked(desk: Harness) -> None:
-    session, revision = desk.open(ttl_s=TTL_S), desk.machine.revision
+    session, revision = desk.open(ttl_s=TTL_S), desk.machine.state.revision
     session.run(Take())
     desk.system(Rest("member", ((session.id, 1, revision),)))
     assert_ends_after(desk, session, TTL_S)

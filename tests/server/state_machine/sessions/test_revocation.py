@@ -49,7 +49,7 @@ def test_a_revoked_session_keeps_its_lock_exactly_until_its_deadline(replica: Ha
     replica.restore()
     replica.advance(4)
     replica.system(KeepAlive(((victim.id, 2),)))
-    replica.system(Rest("member", ((victim.id, 3, replica.machine.revision),)))
+    replica.system(Rest("member", ((victim.id, 3, replica.machine.state.revision),)))
     operator.run(RevokeSession(victim.id))
     assert not waiting.is_done
     assert_ends_after(replica, victim.id, 4)
@@ -78,7 +78,7 @@ def test_a_revoked_session_leaves_its_queues_in_batches(replica: Harness, operat
 
 def test_a_revoked_resting_session_ends_after_exactly_one_ttl(replica: Harness, operator: SessionOf) -> None:
     victim = replica.open(ttl_s=10)
-    replica.system(Rest("member", ((victim.id, 5, replica.machine.revision),)))
+    replica.system(Rest("member", ((victim.id, 5, replica.machine.state.revision),)))
     replica.advance(60)
     operator.run(RevokeSession(victim.id))
     replica.system(EndRest(((victim.id, 5, 8 * SECOND_NS),)))

@@ -73,9 +73,9 @@ def test_one_entry_undoes_one_batch_of_unacknowledged_grants(replica: Harness, c
     alice = replica.open()
     for number in range(count):
         alice.run(Acquire(str(number)))
-    revision = replica.machine.revision
+    revision = replica.machine.state.revision
     alice.end()
-    assert replica.machine.revision == revision + 1
+    assert replica.machine.state.revision == revision + 1
     assert len(replica.query(ListLocks())) == len(replica.query(ListSessions(0, 10)).sessions) == left
     replica.advance(1)
     assert replica.query(ListLocks()) == replica.query(ListSessions(0, 10)).sessions == ()
@@ -95,7 +95,7 @@ def test_a_session_that_ends_in_batches_acquires_nothing_and_leaves_no_lock_or_t
         replica.advance(0.01)
     assert not waiting.is_done
     assert replica.query(ListLocks()) == replica.query(ListSessions(0, 10)).sessions == ()
-    assert replica.machine.next_deadline_ns() is None
+    assert replica.machine.state.timers.next_deadline_ns() is None
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
@@ -111,4 +111,4 @@ def test_a_client_can_resume_only_its_own_session_and_only_while_it_lasts(replic
         replica.system(Close(session.id))
     assert not may_attach(session.id, b"secret", "peer")
     with pytest.raises(SessionLost):
-        replica.machine.stored(session.id, 1)
+        replica.machine.answers.stored(session.id, 1)

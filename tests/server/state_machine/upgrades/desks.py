@@ -162,7 +162,7 @@ def started(*fsms, rows=2_000, **options):
 def finish(replica):
     for _ in range(1_000):
         replica.advance(PORTION_S)
-        if not replica.machine.paused:
+        if not replica.machine.state.paused:
             return
     raise AssertionError("the migration does not end")
 

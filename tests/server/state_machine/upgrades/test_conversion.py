@@ -37,9 +37,9 @@ def rehearse(replica, term):
 
 def test_staged_rows_count_less_than_written_rows_towards_the_next_snapshot():
     replica = started(Picky, rows=2_000)
-    written = replica.machine.changed_rows
+    written = replica.machine.counts.changed_rows
     converted(replica)
-    assert written / 5 < replica.machine.changed_rows - written < written * 0.6
+    assert written / 5 < replica.machine.counts.changed_rows - written < written * 0.6
 
 
 def test_a_rehearsal_sees_the_term_of_the_switch():
@@ -64,11 +64,11 @@ def test_a_member_that_has_rehearsed_can_follow_either_decision_of_the_next_lead
 def test_the_switch_runs_at_the_time_of_its_rehearsal():
     replica, commands = converted(started(Picky, rows=2))
     machine, session = replica.machine, replica.open(ttl_s=1)
-    rehearsed_at = machine.now_ns, machine.wall_ns
+    rehearsed_at = machine.state.now_ns, machine.state.wall_ns
     replica.now_ns += SECOND_NS
     replica.wall_ns += SECOND_NS
     replica.system(commands[2])
-    assert (version_of(replica), (machine.now_ns, machine.wall_ns)) == (2, rehearsed_at)
+    assert (version_of(replica), (machine.state.now_ns, machine.state.wall_ns)) == (2, rehearsed_at)
     assert machine.sessions.get(session.id) is not None
 
 

@@ -42,7 +42,7 @@ NOTES = {str(key): Note(f"a{key % 3}", f"note {key}") for key in range(2_000)}
 def upgraded(fsm, **options):
     """Upgrade a new replica to ``fsm``, and return it with the plugin's errors."""
     replica, errors = started(fsm, **options), []
-    replica.machine.on_plugin_error = errors.append
+    replica.machine.diagnostics.on_plugin_error = errors.append
     activate(replica, fsm)
     finish(replica)
     return replica, errors
@@ -56,7 +56,7 @@ def test_a_migration_runs_in_bounded_batches_and_resumes_from_a_snapshot():
         before = replica.machine.row_digests()
         replica.restore()
         assert replica.machine.row_digests() == before
-        assert replica.machine.paused == NAME, "a snapshot from a migration must keep the plugin paused"
+        assert replica.machine.state.paused == NAME, "a snapshot from a migration must keep the plugin paused"
         replica.advance(PORTION_S)
     assert len(progress) > 4
     assert all(0 < after - before <= PORTION_ROWS for before, after in pairwise(progress))
@@ -71,7 +71,7 @@ def test_the_garbage_collector_walks_neither_the_old_table_nor_the_new_index_dur
     replica = started(Second)
     activate(replica, Second)
     replica.advance(PORTION_S)
-    successor = replica.machine.successor
+    successor = replica.machine.state.successor
     old, entries = successor.old.notes.rows, successor.new.by_author._complete_entries().rows
     assert old and entries
     assert not gc.is_tracked(old) and not gc.is_tracked(entries)
@@ -162,7 +162,7 @@ def test_a_migration_that_fails_late_leaves_the_old_version_as_it_was(convert, m
     assert replica.machine.system.trials[NAME].failure == activation.NOT_MIGRATED
     assert replica.open().run(Write(1, "a/b")).value == 1
     activate(replica, replica.registry.class_of(NAME, 2))  # a duplicate proposal
-    assert not replica.machine.paused
+    assert not replica.machine.state.paused
 
 
 def test_drops_allows_a_migration_to_discard_rows():
@@ -230,7 +230,7 @@ def test_the_staged_rows_take_no_quota_from_other_plugins():
     activate(replica, Second)
     replica.advance(3 * PORTION_S)
     assert replica.open().run(Put("key", b"value")).value
-    assert replica.machine.paused
+    assert replica.machine.state.paused
 
 
 @pytest.mark.parametrize("command", [Retire(NAME), Suspend(NAME, 1, "a test")], ids=["retired", "suspended"])
@@ -261,7 +261,7 @@ def test_a_version_does_not_inherit_migrations_and_cannot_skip_their_source():
 def test_a_migration_needs_cluster_level_4():
     replica = started(Second, level=3)
     activate(replica, Second)
-    assert (version_of(replica), replica.machine.paused) == (1, "")
+    assert (version_of(replica), replica.machine.state.paused) == (1, "")
 
 
 class NoTimers(First, version=2):
@@ -286,7 +286,7 @@ class NoLine(First, version=2, drops=("line",)):
 )
 def test_a_version_that_would_lose_work_in_flight_is_refused_with_its_names(fsm, commands, message):
     replica, errors = started(fsm), []
-    replica.machine.on_plugin_error = errors.append
+    replica.machine.diagnostics.on_plugin_error = errors.append
     for command in commands:
         replica.open().run(command)
     activate(replica, fsm)

@@ -195,7 +195,7 @@ def test_the_backlog_shrinks_in_batches_although_callers_keep_arriving(replica):
     for key in range(4 * CATCH_UP_STEPS):
         client.run(Write(key, "a/b"))
     left = []
-    while replica.machine.paused:
+    while replica.machine.state.paused:
         left.append(replica.machine.system.migrations[NAME].postponed)
         busy = replica.open()
         for key in range(CATCH_UP_STEPS + 5 if left[-1] else 0):
@@ -206,7 +206,7 @@ def test_the_backlog_shrinks_in_batches_although_callers_keep_arriving(replica):
 
 
 def test_a_postponed_command_still_observes_the_hold_off(replica):
-    replica.machine.hold_off(10 * SECOND_NS)
+    replica.machine.hold_off.begin(10 * SECOND_NS)
     early = replica.open().run(Take())
     activate(replica, Second)
     late = replica.open().run(Take())
@@ -218,7 +218,7 @@ def test_a_postponed_command_still_observes_the_hold_off(replica):
 
 
 def test_a_hold_off_that_ends_during_the_migration_leaves_its_commands_waiting(replica):
-    replica.machine.hold_off(1_000_000)
+    replica.machine.hold_off.begin(1_000_000)
     early = replica.open().run(Take())
     activate(replica, Second)
     replica.advance(0.002)
@@ -287,7 +287,7 @@ def test_a_fenced_command_does_the_same_on_a_replica_that_loaded_a_snapshot():
         other.end()
         is_done = holder.run(Vouched(token)).is_done
         finish(replica)
-        return is_done, replica.machine.revision
+        return is_done, replica.machine.state.revision
 
     assert run(False) == run(True)
 
@@ -358,7 +358,7 @@ def test_an_expired_token_of_another_plugin_is_not_accepted_while_its_timer_is_p
     token = client.run(Lease()).value
     activate(replica, Second)
     replica.advance(0.008)
-    assert replica.machine.paused
+    assert replica.machine.state.paused
     checked = client.run(Check(token))
     finish(replica)
     assert checked.value is False
@@ -412,7 +412,7 @@ def test_a_session_that_ends_during_a_migration_gives_back_every_portion():
     session.run(Book(6 * PORTION))
     activate(replica, BookedSeats2)
     session.end()
-    assert replica.machine.paused
+    assert replica.machine.state.paused
     finish(replica)
     replica.advance(60)
     assert len(replica.fsm(BookedSeats2).held) == 0, "nothing may belong to an ended session after its cleanup"

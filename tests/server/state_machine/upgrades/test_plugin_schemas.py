@@ -50,7 +50,7 @@ def restarted(replica, plugin):
     view.close()
     machine = Machine(Registry([plugin.Things]))
     machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, iter(rows))
-    return machine.answer(plugin.Get())
+    return machine.runner.answer(plugin.Get())
 
 
 def account(*names, quota=10):

@@ -90,10 +90,10 @@ class Run:
         assert not trial_error(self.replica, fsm)
         activate(self.replica, fsm)
         for _ in range(1_000):
-            if not self.replica.machine.paused:
+            if not self.replica.machine.state.paused:
                 break
             self._act()
-        assert not self.replica.machine.paused
+        assert not self.replica.machine.state.paused
         for _ in range(4):
             self._act()
         assert self.model.version.number == fsm.version
@@ -101,7 +101,7 @@ class Run:
     def _act(self):
         replica = self.replica
         (action,) = self.random.choices(("write", "portion", "snapshot", "crash"), (5, 5, 1, 1))
-        self.reached[f"{action} during a migration"] += replica.machine.successor is not None
+        self.reached[f"{action} during a migration"] += replica.machine.state.successor is not None
         match action:
             case "write":
                 self._write()
@@ -195,7 +195,7 @@ def test_a_cluster_that_skips_releases_has_the_rows_and_indexes_of_upgrading_ste
 
     async def crash_during_migrations(world):
         while True:
-            await world.wait_until(lambda: any(machine.successor for machine in machines_of(world)), 100)
+            await world.wait_until(lambda: any(machine.state.successor for machine in machines_of(world)), 100)
             await trio.sleep(random.uniform(0, 0.3))
             node = random.choice([world.leader or world.nodes[0], *world.nodes])
             crashed.append(node)
@@ -229,7 +229,7 @@ def test_a_cluster_that_skips_releases_has_the_rows_and_indexes_of_upgrading_ste
                     is_done.set()
                 await world.wait_until(lambda release=release: all_run(world, release))
                 for machine in machines_of(world):
-                    model.check(machine._fsms[NAME])
+                    model.check(machine.state.fsms[NAME])
 
     run_world(seed, story)
     assert crashed
@@ -242,5 +242,7 @@ def machines_of(world):
 def all_run(world, version):
     """Return whether all members are up, have applied the same entries, and serve ``version``."""
     machines = machines_of(world)
-    states = {(one.applied_index, getattr(one._fsms.get(NAME), "version", 0), one.paused) for one in machines}
+    states = {
+        (one.applied_index, getattr(one.state.fsms.get(NAME), "version", 0), one.state.paused) for one in machines
+    }
     return len(machines) == len(world.nodes) and states == {(machines[0].applied_index, version, "")}

@@ -51,7 +51,7 @@ class CronLog:
         tables = {name: machine.tables.find(PREFIX + name) for name in Tables.__annotations__}
         self._rows = {name: {} if table is None else dict(table.items()) for name, table in tables.items()}
         self._cron = SimpleNamespace(**self._rows)
-        self._level = machine.level
+        self._level = machine.state.level
         self._wall_us = 0  # the wall time of the previous entry
         self._last_old_order = 0  # ticks up to this one were fired below ``LEVEL``
         self._last_begun: dict[int, int] = {}  # the token of each tick's last attempt that began, by order
@@ -61,22 +61,22 @@ class CronLog:
         self._once: set[int] = set()  # the orders of the ticks whose job has always been ``at_most_once``
 
     def after_entry(self, machine: Machine) -> None:
-        frames = [(frame, changes) for frame in machine._runner.changes if (changes := self._changes_in(frame))]
+        frames = [(frame, changes) for frame in machine.runner.changes if (changes := self._changes_in(frame))]
         for frame, changes in frames:
             self._after_command(changes, frame.session)
             if self._level >= KEEPING_LEVEL:
-                self._check_due_ticks(changes, min(self._wall_us, machine.wall_ns // 1_000))
+                self._check_due_ticks(changes, min(self._wall_us, machine.state.wall_ns // 1_000))
                 self._check_late_ticks(changes, frame.session)
-        self._wall_us = machine.wall_ns // 1_000
+        self._wall_us = machine.state.wall_ns // 1_000
         if self._level < LEVEL:
-            self._last_old_order = machine.revision
-        self._level = machine.level
+            self._last_old_order = machine.state.revision
+        self._level = machine.state.level
         is_due = next(self._is_due) if frames else False
         if is_due:
             check_tables(machine, self._cron)
             for token, run in self._cron.runs.items():
                 is_cancelled = self._cron.ticks[run.job, run.at].reason == "cancelled"
-                require(machine._runner.is_held(token) != is_cancelled, "only a cancelled run's token is invalid", run)
+                require(machine.runner.is_held(token) != is_cancelled, "only a cancelled run's token is invalid", run)
 
     def _changes_in(self, frame: RevisionChanges) -> Changes:
         changes: Changes = {}

@@ -29,7 +29,7 @@ def require(holds: object, rule: str, *details: object) -> None:
 def check_tables(machine: Machine, cron: Any) -> None:
     """Check ``cron``, which has each table of ``machine``'s cron plugin as an attribute that is a dict."""
     timers = {key for fsm, key in machine.system.timer_places if fsm == CRON}
-    _check_jobs(cron, timers, machine.level)
+    _check_jobs(cron, timers, machine.state.level)
     _check_ticks(cron, timers)
     _check_runners(cron)
     _check_notices(cron)

@@ -101,13 +101,13 @@ class _Checker:
 
     def apply(self, apply: Callable[..., Any], machine: Machine, entry: Entry, *rest: Any) -> Any:
         # A restore ends the old sessions on a machine that belongs to no replica, and saves the result as a snapshot.
-        if not machine.logs_effects or not machine.monitor.namespace or machine.ending is not None:
+        if not machine.logs_effects or not machine.runner.monitor.namespace or machine.state.ending is not None:
             return apply(machine, entry, *rest)
-        was_migrating = bool(machine.paused)
+        was_migrating = bool(machine.state.paused)
         with self._noting_calls() as calls:
             result = apply(machine, entry, *rest)
         batch = machine.batch_of(entry)
-        if calls and not (batch.skips_timers and (was_migrating or machine.paused or _activates(machine, batch))):
+        if calls and not (batch.skips_timers and (was_migrating or machine.state.paused or _activates(machine, batch))):
             _fail(f"applying entry {entry.index} must run no third-party code, but called {calls}")
         number, count = batch.piece
         expected = self._expected.get((entry.term, entry.index - number, batch.now_ns))
@@ -140,23 +140,25 @@ class _Checker:
             if table.digest and not (is_local or table is machine.system.pieces or table.owner in self._diverging):
                 state[f"the digest and size of {table.name}"] = table.digest, table.size_bytes
         # A run moves a session that ends in portions to the last place. Writing the effects does so on no member.
-        state["the order of the sessions"] = [one.id for one in machine.sessions if one.expires_ns > machine.now_ns]
-        state["the outcomes"] = list(machine._answers.outcomes)
+        state["the order of the sessions"] = [
+            one.id for one in machine.sessions if one.expires_ns > machine.state.now_ns
+        ]
+        state["the outcomes"] = list(machine.answers.outcomes)
         # Each member adds a roll call itself, from the changes of an applied entry.
-        state["the session events"] = [one for one in machine._session_runner.events if one.kind != "roll-call"]
+        state["the session events"] = [one for one in machine.session_runner.events if one.kind != "roll-call"]
         return state
 
 
 def _shared_parts(machine: Machine) -> State:
-    runner, sessions = machine._runner, machine.sessions
+    state, sessions = machine.state, machine.sessions
     return {
-        "the counters": (*runner.counters(), runner.level, runner.paused, runner.quota_bytes),
+        "the counters": (*state.counters(), state.level, state.paused, state.quota_bytes),
         **{
             f"session {one.id}": [*msgpack.unpackb(one.encode()), one.kept_bytes, one.uncounted_bytes]
             for one in sessions
         },
-        "the request ids": list(machine.requests.records.values()),
-        "the totals of the request ids": _attributes(machine.requests, "records", "changes"),
+        "the request ids": list(machine.state.requests.records.values()),
+        "the totals of the request ids": _attributes(machine.state.requests, "records", "changes"),
         "the lookups of the sessions": _attributes(sessions, "_by_id", "_hashes", "_presences", "_views", "observer"),
         "the presences": {peer_id: sessions.presences(peer_id) for peer_id in sessions._presences},
     }
@@ -171,9 +173,9 @@ def _local_state(machine: Machine) -> State:
             state[f"the rows of {table.name}"] = dict(dict.items(table.rows))
             state[f"the keys of {table.name}"] = list(table.rows)
             state[f"the digest and size of {table.name}"] = table.digest, table.size_bytes
-    state["the checksums of the answers"] = dict(machine.checkpoints.answers)
+    state["the checksums of the answers"] = dict(machine.answers.checkpoints.answers)
     state["the order of the sessions"] = [one.id for one in machine.sessions]
-    state["the metrics"] = machine.quota_refusals, machine.evicted_records
+    state["the metrics"] = machine.counts.quota_refusals, machine.counts.evicted_records
     return state
 
 
@@ -182,7 +184,7 @@ def _attributes(owner: object, *left_out: str) -> dict[str, Any]:
 
 
 def _activates(machine: Machine, batch: Batch) -> bool:
-    return any(type(read_command(machine._runner, item[4])) is Activate for item in batch.items)
+    return any(type(read_command(machine.runner, item[4])) is Activate for item in batch.items)
 
 
 def _compare(expected: State, found: State, rule: str) -> None:

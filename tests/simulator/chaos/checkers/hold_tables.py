@@ -115,7 +115,7 @@ class HoldTables:
     def after_entry(self, machine: Machine) -> None:
         for fsm in machine.active_fsms():
             kind = KINDS.get(type(fsm))
-            if kind is not None and machine._runner.why_suspended(fsm.fsm_name) is None:
+            if kind is not None and machine.runner.why_suspended(fsm.fsm_name) is None:
                 for problem in self._problems(machine, fsm, kind):
                     raise WrongHolds(f"in {fsm.fsm_name} after entry {machine.applied_index}, {problem}")
 
@@ -136,7 +136,7 @@ class HoldTables:
         for token in filter(fsm.is_held, self._tokens.get(kind, tokens) - tokens):
             yield f"the token {token} of an ended hold still passes"
         self._tokens[kind] = tokens
-        is_old = kind in self._has_run_old_level or machine._runner.level < _CHECKED_FROM.get(type(fsm), 0)
+        is_old = kind in self._has_run_old_level or machine.runner.state.level < _CHECKED_FROM.get(type(fsm), 0)
         if is_old and waiters:
             self._has_run_old_level.add(kind)
             return

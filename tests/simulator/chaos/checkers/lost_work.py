@@ -29,23 +29,23 @@ class LostWork:
         index = machine.applied_index
         if machine.applied_term != self._term:
             self._term, self._term_began = machine.applied_term, index
-        renewed = [event.session for event in machine._session_runner.events if event.kind == "renewed"]
+        renewed = [event.session for event in machine.session_runner.events if event.kind == "renewed"]
         if renewed:  # it may be the keepalive of a detached session's gateway
             detached = [session.id for session in machine.sessions if session.shared_waits is not None]
             self._renewed.update(dict.fromkeys(renewed + detached, index))
-        for frame in machine._runner.changes:
+        for frame in machine.runner.changes:
             if frame.session is not None:
                 self._renewed[frame.session] = index
             for table, key, old, new in frame.changes:
                 if table in (f"{QUEUES}/waiters", f"{CRON}/failure_listeners") and old is ABSENT:
                     ticket: Any = getattr(new, "ticket", new)
                     self._asked[ticket.session, ticket.sequence] = index
-                elif table == f"{QUEUES}/items" and machine.level >= LEVEL:
+                elif table == f"{QUEUES}/items" and machine.state.level >= LEVEL:
                     self._check_change(machine, (QUEUES, key[0]), old, new, frame.session, self._term_began)
-                elif table == f"{CRON}/notices" and machine.level >= LEVEL:
+                elif table == f"{CRON}/notices" and machine.state.level >= LEVEL:
                     function = (new if old is ABSENT else old).function
                     self._check_change(machine, (CRON, function), old, new, frame.session, 0)
-        if machine.level >= LEVEL and machine._runner.why_suspended(QUEUES) is None:
+        if machine.state.level >= LEVEL and machine.runner.why_suspended(QUEUES) is None:
             _check_waiters(machine)
 
     def _check_change(
@@ -70,7 +70,7 @@ class LostWork:
 
 def _check_waiters(machine: Machine) -> None:
     """Check that a request that could have an item is awaited, or that a timer is about to offer the item again."""
-    fsm: Any = machine._fsms.get(QUEUES)
+    fsm: Any = machine.state.fsms.get(QUEUES)
     for (queue, revision), waiter in getattr(fsm, "waiters", {}).items():
         if (waiter.ticket.session, queue, revision) in fsm.doubted:
             continue

@@ -13,9 +13,9 @@ LEVEL: Final = 6
 
 def check_attempts(machine: Machine) -> None:
     """Check the state after an entry, if that entry has changed the counts or the limit of a queue."""
-    changes = (change for frame in machine._runner.changes for change in frame.changes)
-    fsm: Any = machine._fsms.get(QUEUES)
-    if fsm is None or machine.level < LEVEL:
+    changes = (change for frame in machine.runner.changes for change in frame.changes)
+    fsm: Any = machine.state.fsms.get(QUEUES)
+    if fsm is None or machine.state.level < LEVEL:
         return
     for queue in sorted({key for table, key, _, _ in changes if table == f"{QUEUES}/queues"}):
         for _, id_ in fsm.line.under(queue):

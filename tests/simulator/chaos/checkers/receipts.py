@@ -22,7 +22,7 @@ def checking_receipts() -> AbstractContextManager[object]:
     return counting(
         [
             Mechanism("found", ResultCheck, "found", _check_difference),
-            Mechanism("restored", Receipts, "_move_to", _check_restoring, lambda one: one._runner.revision),
+            Mechanism("restored", Receipts, "_move_to", _check_restoring, lambda one: one._runner.state.revision),
         ]
     )
 

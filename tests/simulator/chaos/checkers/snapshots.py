@@ -33,7 +33,7 @@ class SnapshotReader:
         self._reading: Iterator[None] = iter(())
 
     def begin_if_due(self) -> None:
-        if self._machine.applied_index >= self._due_index and self._machine.has_data:
+        if self._machine.applied_index >= self._due_index and self._machine.state.has_data:
             self._reading = self._read(self._machine)
             self.go_on()
 
@@ -73,11 +73,11 @@ class Results:
         if machine.receipts.third_party:
             return  # such a plugin may be edited or nondeterministic, which the replicas must handle themselves
         # The time tells two entries apart if a test has reverted all disks, so that a term is used again.
-        entry = machine.applied_term, machine.applied_index, machine.now_ns
-        result = machine.revision, hash(tuple(outcomes))
+        entry = machine.applied_term, machine.applied_index, machine.state.now_ns
+        result = machine.state.revision, hash(tuple(outcomes))
         first = self._first.setdefault(entry, (machine.generation, *result))
         if (first[0] or machine.generation) and first[1:] != result:
             raise WrongSnapshot(
                 f"a snapshot and its log must give the live state, but another replica did not get the revision "
-                f"{machine.revision} and the answers {outcomes!r:.300} from entry {machine.applied_index}"
+                f"{machine.state.revision} and the answers {outcomes!r:.300} from entry {machine.applied_index}"
             )

@@ -92,7 +92,7 @@ class Locks(HoldSubject):
 
     async def _table_of_holds(self) -> Any:
         replica: Any = (await self.scene.world.wait_for_leader()).replica
-        return replica.machine._fsms[LOCKS].holds
+        return replica.machine.state.fsms[LOCKS].holds
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         name, ttl, timeout = random.choice((SINGLE, *PAIR)), random.choice((None, 1, 2)), draw_timeout(random)

@@ -119,12 +119,12 @@ class Application:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._bid)
             nursery.start_soon(self._keep_checking, ended_s)
-            await self._world.wait_until(lambda: self._stage.machine.present_ns > (ended_s - SLACK_S) * SECOND_NS)
+            await self._world.wait_until(lambda: self._stage.machine.state.present_ns > (ended_s - SLACK_S) * SECOND_NS)
             for fault in faults:
                 await fault()
             due = [number for number in range(self._count) if _must_run(number, ended_s)]
             await self._world.wait_until(lambda: all(number in self.runs for number in due), CATCH_UP_S)
-            await self._world.wait_until(lambda: self._stage.machine.wall_ns > ended_s * SECOND_NS)
+            await self._world.wait_until(lambda: self._stage.machine.state.wall_ns > ended_s * SECOND_NS)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
         check_plugins(self._stage)
@@ -142,7 +142,7 @@ class Application:
         while True:
             with suppress(TauraftError):
                 await self.cluster.submit(Auctions.bid())
-            await trio.sleep(0.003 if self._stage.machine.wall_ns < (self.real_s - PERIOD_S) * SECOND_NS else 0.5)
+            await trio.sleep(0.003 if self._stage.machine.state.wall_ns < (self.real_s - PERIOD_S) * SECOND_NS else 0.5)
 
 
 def _must_run(number: int, ended_s: float) -> bool:
@@ -160,7 +160,7 @@ def check_plugins(stage: Stage) -> None:
 
 
 def auctions(stage: Stage) -> Any:
-    return stage.machine._fsms[Auctions.fsm_name]
+    return stage.machine.state.fsms[Auctions.fsm_name]
 
 
 # The kinds of gap. Each moves the wall clocks instead of simulating the whole time.

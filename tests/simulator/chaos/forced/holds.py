@@ -32,7 +32,7 @@ async def break_locks_around_an_upgrade(stage: Stage) -> None:
 
         async def expect_broken(*broken: str) -> None:
             expected = {tokens[name] for name in broken}
-            locks: Any = stage.machine._runner.wake(LOCKS)
+            locks: Any = stage.machine.runner.wake(LOCKS)
             indexed = set(locks.broken_holds.values())
             assert indexed == expected, f"the broken holds are {expected}, but their index has {indexed}"
             recalled = set(await holder.submit(AwaitRecall(()), 5, waits=True))

@@ -64,7 +64,7 @@ async def upgrade_beyond_the_quota(stage: Stage) -> None:
     await _install(stage, Ledger2)
     await _expect_refusal(stage, "of the quota are free")
     await set_quota(None)
-    await stage.world.wait_until(lambda: stage.machine.successor is not None, 60)
+    await stage.world.wait_until(lambda: stage.machine.state.successor is not None, 60)
     await set_quota(too_few_bytes)
     await _expect_refusal(stage, NO_SPACE)
     await set_quota(None)
@@ -83,7 +83,7 @@ async def _install(stage: Stage, version: type[FSM]) -> None:
 
 async def _expect_refusal(stage: Stage, reason: str) -> None:
     def is_upgraded() -> bool:
-        return stage.machine._fsms[NAME].version > 1
+        return stage.machine.state.fsms[NAME].version > 1
 
     await stage.world.wait_until(lambda: is_upgraded() or trial_is(stage, TrialState.FAILED))
     assert not is_upgraded(), f"a version is active that should have been refused with {reason!r}"

@@ -27,11 +27,11 @@ async def _roll_back(stage: Stage) -> None:
         await stage.rollouts.roll_back()
         await stage.settled()
         await cluster.kv.put("after a rollback", b"")
-        await stage.world.wait_until(lambda: not stage.machine.paused and NAME not in stage.machine.system.trials)
+        await stage.world.wait_until(lambda: not stage.machine.state.paused and NAME not in stage.machine.system.trials)
         assert not hold.lost.is_set(), "a rollback has cost another plugin's lock"
     for node in stage.world.nodes:
         assert node.replica is not None and node.replica.missing_plugin is None, f"{node.peer_id} has stopped"
-        ledger: Any = node.replica.machine._fsms[NAME]
+        ledger: Any = node.replica.machine.state.fsms[NAME]
         assert [ledger.sums.get(f"extra-{number}") for number in range(EXTRA_ACCOUNTS)] == [1] * EXTRA_ACCOUNTS
 
 

@@ -111,7 +111,7 @@ class LedgerCallers:
     def observe(self) -> None:
         """Check the ledger's tables on each replica."""
         for machine in self._machines():
-            ledger: Any = machine._fsms[NAME]
+            ledger: Any = machine.state.fsms[NAME]
             check_indexes(ledger)
             if repeated := [name for name, rings in ledger.rings.items() if rings > 1]:
                 raise AssertionError(f"the timers of {repeated} have fired more than once")
@@ -119,12 +119,12 @@ class LedgerCallers:
                 total, balances = ledger.total.get(None, 0), sum(one.balance for one in ledger.accounts.values())
                 if total != balances:
                     raise AssertionError(f"the ledger's total is {total}, but its accounts add up to {balances}")
-            if machine.hold_off_ends_ns and any(machine.sessions.get(one.session) for one in ledger.line.values()):
+            if machine.hold_off.ends_ns and any(machine.sessions.get(one.session) for one in ledger.line.values()):
                 raise AssertionError("a session has got into the line for the desk during the hold-off")
 
     def _machines(self) -> list[Machine]:
         replicas = [node.replica for node in self._world.nodes if node.replica is not None]
-        return [one.machine for one in replicas if not one.applying.is_loading and NAME in one.machine._fsms]
+        return [one.machine for one in replicas if not one.applying.is_loading and NAME in one.machine.state.fsms]
 
     async def judge(self) -> None:
         """Wait until the ledger has nothing left to do, and read every account. Call this when its callers have ended."""
@@ -134,7 +134,7 @@ class LedgerCallers:
         if unfinished := self._unfinished():
             raise AssertionError(f"{SETTLE_S:g} s after the last fault, {unfinished}")
         self.observe()
-        ledger: Any = max(self._machines(), key=lambda machine: machine.applied_index)._fsms[NAME]
+        ledger: Any = max(self._machines(), key=lambda machine: machine.applied_index).state.fsms[NAME]
         if lost := sorted(self._reminders - set(ledger.rings)):
             raise AssertionError(f"the acknowledged reminders {lost} are gone")
         async with self._world.client() as client:
@@ -148,10 +148,10 @@ class LedgerCallers:
             return "no replica runs the ledger"
         installed = min(max(one[1] for one in machine.registry.supported() if one[0] == NAME) for machine in machines)
         machine = max(machines, key=lambda machine: machine.applied_index)
-        ledger: Any = machine._fsms[NAME]
+        ledger: Any = machine.state.fsms[NAME]
         if ledger.version < installed:
             return f"version {installed} of the ledger is not active: {machine.system.trials.get(NAME)}"
-        if machine.paused or machine.system.postponed:
+        if machine.state.paused or machine.system.postponed:
             return f"the ledger is still paused: {machine.system.migrations.get(NAME)}"
         if silent := [name for name, rings in ledger.rings.items() if not rings]:
             return f"the timers of {silent} have not fired"

@@ -45,13 +45,13 @@ class Rollouts:
         """Roll out the next release, and wait for a while until its migration has begun."""
         await self.install(self._release + 1)
         with suppress(trio.TooSlowError):
-            await self._world.wait_until(lambda: any(machine.successor for machine in self._machines()), 5)
+            await self._world.wait_until(lambda: any(machine.state.successor for machine in self._machines()), 5)
         await self._world.wait_for_leader()
 
     async def migrate_as_hold_off_ends(self) -> None:
         """Roll out the next release so late that the commands which the hold-off has deferred may meet the pause."""
         left_ns = self._random.uniform(2, 5) * SECOND_NS
-        while any((machine.hold_off_ends_ns or 0) - machine.now_ns > left_ns for machine in self._machines()):
+        while any((machine.hold_off.ends_ns or 0) - machine.state.now_ns > left_ns for machine in self._machines()):
             await trio.sleep(0.5)
         await self.install(self._release + 1)
 
@@ -67,7 +67,7 @@ class Rollouts:
 
     def _is_removable(self) -> bool:
         replicas = [node.replica for node in self._world.nodes if node.replica is not None]
-        current = [one for one in replicas if getattr(one.machine._fsms.get(NAME), "version", 0) == self._release]
+        current = [one for one in replicas if getattr(one.machine.state.fsms.get(NAME), "version", 0) == self._release]
         return any(old_versions_needed_by(replica).get(NAME) == [] for replica in current)
 
     def observe(self) -> None:

@@ -46,7 +46,7 @@ class Record:
         self._revision_by_index = {0: 0}
 
     def follow(self, machine: Machine) -> None:
-        machine.on_changes.append(partial(self._add, machine))
+        machine.listeners.on_changes.append(partial(self._add, machine))
 
     def revision_at_index(self, index: int) -> int:
         return max(revision for applied, revision in self._revision_by_index.items() if applied <= index)

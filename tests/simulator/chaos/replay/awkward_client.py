@@ -52,7 +52,7 @@ def awkward_job(workload: Workload) -> Work:
 
     def level() -> int:
         leader = workload.world.leader
-        return 0 if leader is None or leader.replica is None else leader.replica.machine.level
+        return 0 if leader is None or leader.replica is None else leader.replica.machine.state.level
 
     return AwkwardClient(
         Random(f"awkward {workload.world.seed}"), lambda: workload.is_over, level

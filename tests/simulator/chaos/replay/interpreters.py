@@ -71,7 +71,7 @@ def _replay(log: Log) -> Replayed:
     machine, levels, results = log.new_machine(), [], []
     for entry in log.entries:
         results.append(steps.apply(machine, entry))
-        levels.append(machine.level)
+        levels.append(machine.state.level)
         log.check_revision(machine)
     return Replayed(levels, results, machine.digests())
 

@@ -121,10 +121,10 @@ class Log:
         """Raise unless a replaying machine has the members' revision. If it has not, the replay shows little, because
         the ids of its sessions differ from those in the entries.
         """
-        expected = self.revisions.get(machine.applied_index, machine.revision)
-        if machine.revision != expected:
+        expected = self.revisions.get(machine.applied_index, machine.state.revision)
+        if machine.state.revision != expected:
             raise AssertionError(
-                f"the replay of {self.name} has revision {machine.revision} at entry {machine.applied_index}, but the "
+                f"the replay of {self.name} has revision {machine.state.revision} at entry {machine.applied_index}, but the "
                 f"members had {expected}"
             )
 
@@ -170,7 +170,7 @@ def recording() -> Iterator[list[Log]]:
         log = logs[cluster]
         log.release = log.release.merged_with(release)
         apply(applying, entries)
-        log.revisions.setdefault(machine.applied_index, machine.revision)
+        log.revisions.setdefault(machine.applied_index, machine.state.revision)
 
     found: list[Log] = []
     with patch.object(Applying, "apply", record):

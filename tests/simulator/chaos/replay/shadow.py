@@ -113,11 +113,11 @@ def _reload(shadow: Machine, snapshot: Snapshot, random: Random) -> Machine:
 
 def _follow(log: Log, reference: Machine, shadow: Machine, stretch: Stretch, reached: Counter[str]) -> None:
     who = f"the shadow of {log.name} that was loaded at entry {shadow.applied_index}"
-    loaded_in_second = shadow.now_ns // SECOND_NS
+    loaded_in_second = shadow.state.now_ns // SECOND_NS
     for entry, step in stretch:
         # A loaded machine does not know the answers since the last checkpoint, so it may skip the checkpoints up to and
         # including the first one of the next second (``Checkpoints.restart``).
-        may_skip = shadow.now_ns // SECOND_NS == loaded_in_second
+        may_skip = shadow.state.now_ns // SECOND_NS == loaded_in_second
         found = steps.apply(shadow, entry)
         expected = step._replace(checksums=None) if may_skip and found.checksums is None else step
         steps.must_agree(expected, found, who, reference.registry, entry)

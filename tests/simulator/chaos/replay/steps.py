@@ -38,9 +38,9 @@ class Step(NamedTuple):
 def apply(machine: Machine, entry: Entry) -> Step:
     if entry.kind is not EntryKind.BATCH:
         machine.skip(entry.index, entry.term)
-        return Step(machine.revision, [], [], [], None)
+        return Step(machine.state.revision, [], [], [], None)
     frames: list[RevisionChanges] = []
-    machine.on_changes = [frames.extend]
+    machine.listeners.on_changes = [frames.extend]
     before = machine.tables._tables  # an upgrade or a retirement replaces this dict, and may remove tables
     outcomes, events = machine.apply(entry)
     changes = []
@@ -55,11 +55,11 @@ def apply(machine: Machine, entry: Entry) -> Step:
                 encoded_key, row = b"", [b"" if one is not ABSENT else None for one in (old, new)]
             changes.append((frame.first, frame.revision, frame.session, name, encoded_key, *row))
     return Step(
-        machine.revision,
+        machine.state.revision,
         list(outcomes),
         [(event.kind, event.session, event.nonce, event.serial) for event in events],
         changes,
-        machine.checkpoints.parts(entry.index) or (machine.checkpoints.get(entry.index) and DOUBTFUL),
+        machine.answers.checkpoints.parts(entry.index) or (machine.answers.checkpoints.get(entry.index) and DOUBTFUL),
     )
 
 
