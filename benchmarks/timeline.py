@@ -36,7 +36,7 @@ POINTS: Final = (
     ("tauraft.client.session", "Session.ask", "the engine takes the query", ""),
     ("tauraft.client.session", "Session.received", "an answer arrives", ""),
     ("tauraft.server.service.command_service", "CommandService._heard", "hears the client", ""),
-    ("tauraft.server.replica.replica", "Replica._send", "sends to members", "has sent"),
+    ("tauraft.server.replica.outbox", "Outbox.send", "sends to members", "has sent"),
     ("tauraft.server.replica.replica", "Replica.frames_received", "hears a member", ""),
     ("tauraft.server.service.command_service", "CommandService.applied", "has applied", ""),
     ("tauraft.transport.libp2p.message_stream", "Libp2pMessageStream.send", "sends a message", ""),

@@ -15,7 +15,7 @@ import trio
 from tauraft.config import ClusterOptions
 from tauraft.errors import Refused, TauraftError
 from tauraft.node.formation_records import LogEnd
-from tauraft.server.replica import Replica
+from tauraft.server.replica import Roster
 from tauraft.storage.log_store import StorageError
 from tauraft.util.logs import get_logger
 
@@ -43,7 +43,7 @@ class LiveRecovery:
                 "recovery-refused", 'nothing was recovered: the node runs with storage="memory" or with a snapshot_dir'
             )
 
-    async def compare_with_backups(self, replica: Replica) -> Mapping[str, Any]:
+    async def compare_with_backups(self, roster: Roster) -> Mapping[str, Any]:
         """Return the fields of a ``backups.comparison.Comparison``, or no fields without a ``backup_url``."""
         if self._options.backup_url is None:
             return {}
@@ -51,8 +51,8 @@ class LiveRecovery:
         from tauraft.node.backups.storage import FsspecStorage
 
         storage = FsspecStorage(self._options.backup_url, self._options.namespace)
-        end = LogEnd(replica.cluster_id.hex(), replica.raft.log.last_term, replica.raft.last_index)
-        found = await compare_with_backups(storage, summarize(replica.machine, end))
+        end = LogEnd(roster.cluster_id.hex(), roster.raft.log.last_term, roster.raft.last_index)
+        found = await compare_with_backups(storage, summarize(roster.machine, end))
         return {"newer_backup": found.newer_backup, "warnings": found.warnings}
 
     def request(self, successor: bytes, arguments: Mapping[str, Any], description: Mapping[str, Any]) -> None:

@@ -108,7 +108,7 @@ class IdleTime:
         cluster_clock.confirmed((), ())
 
         # The sleepers must convert their deadlines to trio's clock again.
-        replica.wake()
+        replica.intake.wake()
         service._timer.set()
         connector._reschedule()
         if (renewals := self._caller.life.renewals) is not None:
@@ -124,7 +124,7 @@ def _is_idle(replica: Replica, session: Session) -> bool:
         and not session._renewals.unanswered
         and stored is not None
         and stored.is_usable(replica.machine.state.now_ns)
-        and replica.is_leader
+        and replica.roster.is_leader
         and not replica._has_work()
         and not replica.machine.system.migrations.rows
         and not trio.to_thread.current_default_thread_limiter().borrowed_tokens

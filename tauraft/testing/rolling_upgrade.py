@@ -43,10 +43,12 @@ async def restart_with(node: SimulatedNode, plugins: Sequence[object]) -> None:
     node.start()
     node.is_doomed = True  # if the node refuses to start, fail only the upgrade, not the whole simulation
     with trio.move_on_after(TIMEOUT_S):
-        while node.is_running and not (node.replica and (node.replica.missing_plugin or _has_rejoined(node.replica))):
+        while node.is_running and not (
+            node.replica and (node.replica.availability.missing_plugin or _has_rejoined(node.replica))
+        ):
             await trio.sleep(POLL_S)
     node.is_doomed = False
-    error = node.stopped_by if node.replica is None else node.replica.missing_plugin
+    error = node.stopped_by if node.replica is None else node.replica.availability.missing_plugin
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if error is not None:
@@ -58,11 +60,11 @@ async def restart_with(node: SimulatedNode, plugins: Sequence[object]) -> None:
 
 def _has_rejoined(replica: Replica) -> bool:
     """Check that the replica is up to date, and that the cluster knows which plugins it has now."""
-    row = replica.machine.system.replicas.get(replica.me.peer_id)
+    row = replica.machine.system.replicas.get(replica.roster.me.peer_id)
     return (
-        replica.upgrades.caught_up_at >= 0
+        replica.maintenance.upgrades.caught_up_at >= 0
         and row is not None
-        and row.supported == replica.upkeep.announcement().supported
+        and row.supported == replica.maintenance.upkeep.announcement().supported
     )
 
 

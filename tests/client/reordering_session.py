@@ -40,7 +40,7 @@ class Shop(World):
 
     @property
     def seats(self) -> dict[int, str]:
-        return dict(self.replica.answer(Outcomes(), clock()))
+        return dict(self.replica.machine.runner.answer(Outcomes(), clock()))
 
     async def answered(self, seat: int) -> Result:
         """Book a seat. The answer reaches the session, and the caller does not take it yet."""

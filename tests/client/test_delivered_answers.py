@@ -19,7 +19,7 @@ from tauraft.fsm.codecs.payloads import encode_answer, encode_message
 from tauraft.limits import MAX_OUTSTANDING
 from tauraft.protocol import system
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.server.replica.service_interface import Suspension
+from tauraft.server.replica import Suspension
 from tauraft.testing import SimulatedCluster
 from tests.async_tests import async_fixture, run_on_virtual_clock
 from tests.client.reordering_session import Shop

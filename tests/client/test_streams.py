@@ -18,7 +18,7 @@ from tauraft.client.links.remote import AddressHost
 from tauraft.client.session import Session, State
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol import Hello, encode
-from tauraft.server.replica.service_interface import LeaderInfo, Suspension
+from tauraft.server.replica import LeaderInfo, Suspension
 from tauraft.server.service.command_service import CommandService
 from tauraft.transport.memory import MemoryNetwork
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed

@@ -14,7 +14,7 @@ from tests.server.service.machine_replica import MachineHost
 
 def seats_after_the_session(host: MachineHost) -> dict[int, str]:
     assert host.replica is not None and not host.replica.machine.sessions
-    return dict(host.replica.answer(Outcomes(), 0))
+    return dict(host.replica.machine.runner.answer(Outcomes(), 0))
 
 
 def test_a_close_without_time_keeps_the_last_grant() -> None:
@@ -47,7 +47,9 @@ def test_a_task_that_is_cancelled_after_its_answer_reached_the_engine_loses_only
             task = asyncio.create_task(cluster.submit(Book(2)))
             await asyncio.sleep(0)
             cluster._caller.engine.post(lambda _: None, None)  # Wake the engine before this loop blocks.
-            wait_until(lambda: len(host.replica.answer(Outcomes(), 0)) == 2, "the seat is booked", timeout_s=5)
+            wait_until(
+                lambda: len(host.replica.machine.runner.answer(Outcomes(), 0)) == 2, "the seat is booked", timeout_s=5
+            )
             task.cancel()
 
     asyncio.run(main())
@@ -59,4 +61,8 @@ def test_an_idle_thread_acknowledges_its_last_grant() -> None:
     with blocking(host, session_ttl=600) as cluster:
         cluster.submit(Book(1))
         session = cluster._caller.session.id
-        wait_until(lambda: not host.replica.has_grants(session, 2, ()), "the grant is acknowledged", timeout_s=5)
+        wait_until(
+            lambda: not host.replica.machine.answers.has_grants(session, 2, ()),
+            "the grant is acknowledged",
+            timeout_s=5,
+        )

@@ -11,7 +11,7 @@ import pytest
 import tauraft
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.server.replica.service_interface import LeaderInfo
+from tauraft.server.replica import LeaderInfo
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tests.async_tests import on_both_backends

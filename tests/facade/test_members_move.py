@@ -47,7 +47,7 @@ async def test_a_connected_client_is_notified_of_a_members_new_address(world: Wo
         assert node.replica is not None
         other = next(one for one in world.nodes if one is not node)
         assert other.replica is not None
-        moved = replace(other.replica.upkeep.announcement(), addresses=("/memory/elsewhere",))
+        moved = replace(other.replica.maintenance.upkeep.announcement(), addresses=("/memory/elsewhere",))
         node.replica.propose_system(moved)
         welcome = await hear(Welcome)
         assert {member.peer_id: member.addresses for member in welcome.members}[other.peer_id] == ("/memory/elsewhere",)

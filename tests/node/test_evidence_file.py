@@ -22,16 +22,16 @@ def node():
 
 
 def test_the_file_of_0_6_0_is_read(node):
-    found = EvidenceFile(node.files, "/node", CLUSTER_ID).load(node.replica.log_store)
+    found = EvidenceFile(node.files, "/node", CLUSTER_ID).load(node.replica.log.store)
     assert found == SavedEvidence(SavedDigests(2, [["acme.seats", (256).to_bytes(24)]]))
 
 
 def test_the_file_of_another_cluster_is_ignored(node):
-    assert EvidenceFile(node.files, "/node", bytes(16)).load(node.replica.log_store) == SavedEvidence()
+    assert EvidenceFile(node.files, "/node", bytes(16)).load(node.replica.log.store) == SavedEvidence()
 
 
 def test_shorter_evidence_replaces_the_file_of_0_6_0(node):
-    file, log = EvidenceFile(node.files, "/node", CLUSTER_ID), node.replica.log_store
+    file, log = EvidenceFile(node.files, "/node", CLUSTER_ID), node.replica.log.store
     evidence = SavedEvidence(SavedDigests(2, [], 7, []), SavedDigests(2, [], 7, []), [])
     file.save(2, log.term(2), evidence)
     assert file.load(log) == evidence

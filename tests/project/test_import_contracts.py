@@ -95,6 +95,23 @@ def test_packages_have_no_import_cycle_even_under_type_checking() -> None:
     assert order.index("core") < order.index("replica") < order.index("node")
 
 
+def test_only_modules_that_need_a_whole_replica_import_it():
+    """A part imports it for annotations only, which the contracts do not see. Other modules take the parts that they use."""
+    importers = {
+        file.relative_to(ROOT / "tauraft").with_suffix("").as_posix()
+        for file in (ROOT / "tauraft").rglob("*.py")
+        if re.search(r"server\.replica\S* import (\([^)]*|.*)\bReplica\b", file.read_text(encoding="utf-8"))
+    }
+    assert importers == {
+        "server/replica/__init__", "server/replica/opening",
+        "node/assembly", "node/namespace", "node/participant", "node/shutdown", "node/backups/writer",
+        "node/plugins/hook_calls",
+        "server/administration/administration", "server/administration/examination",
+        "server/administration/measurements", "server/administration/report",
+        "simulator/world", "testing/idle_time", "testing/rolling_upgrade",
+    }  # fmt: skip
+
+
 @pytest.mark.slow
 def test_the_source_tree_passes_lint_imports() -> None:
     finished = subprocess.run(

@@ -80,7 +80,7 @@ class Deployment:
 
 
 def clusters_of(pods: list[Pod]) -> set[bytes]:
-    return {pod.replica.cluster_id for pod in pods if pod.replica is not None}
+    return {pod.replica.roster.cluster_id for pod in pods if pod.replica is not None}
 
 
 async def add(deployment: Deployment, count: int = 1, key: str = KEY, apart: Sequence[Pod] = ()) -> list[Pod]:

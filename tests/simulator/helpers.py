@@ -61,7 +61,7 @@ def committed(node: SimulatedNode, after: int) -> Counter[str]:
     log = replica.raft.log
     entries = log.entries(after + 1, log.commit + 1, 1 << 30)
     items = [item for entry in entries for item in decode_batch(entry.data).items]
-    return Counter(replica.decode(item[-1]).tag for item in items) + Counter({"entries": len(entries)})
+    return Counter(replica.intake.admission.decode(item[-1]).tag for item in items) + Counter({"entries": len(entries)})
 
 
 def damage_last_record(files: MemoryFileSystem) -> None:

@@ -98,7 +98,7 @@ def hold_trials(node: SimulatedNode) -> trio.Event:
         return work()
 
     assert node.replica is not None
-    node.replica.trials.run_in_worker = run_when_released
+    node.replica.maintenance.trials.run_in_worker = run_when_released
     return released
 
 

@@ -286,7 +286,7 @@ async def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_
     await leader.kill()
     await other.kill()
     storage.files[SIGN_FILE] = Sign(
-        left_over.replica.cluster_id.hex(), "", revision, True, peer_id=leader.peer_id, term=term, index=index
+        left_over.replica.roster.cluster_id.hex(), "", revision, True, peer_id=leader.peer_id, term=term, index=index
     ).encode()
     await trio.sleep(SILENCE_S)
     assert Sign.decode(storage.files[SIGN_FILE]).is_stopped != is_outdated

@@ -256,7 +256,7 @@ def test_the_timers_of_a_resumed_plugin_fire_in_their_order(level: int, order: l
 def test_a_member_names_the_way_out_while_an_older_leader_keeps_cron_suspended() -> None:
     async def story(world: World, client: SimulatedClient) -> None:
         replica = world.nodes[0].replica
-        replica.upkeep._due_resumptions = list
+        replica.maintenance.upkeep._due_resumptions = list
         replica.proposer.propose_first(Suspend(cron.CRON, 1, TOO_MANY_TIMERS))
         with pytest.raises(PluginSuspended, match=r"0\.11\.0 or later leads, or `tauraft resume-plugin tauraft\.cron`"):
             await client.submit(cron.Delete("absent"))

@@ -36,7 +36,7 @@ async def write_and_fill_disk(world: World, *, is_log_full: bool) -> SimulatedNo
         node.disk.fill_up_after(0)
         with suppress(TauraftError):
             node.replica.propose_system(Tick())
-        await world.wait_until(lambda: node.replica.suspension is not None)
+        await world.wait_until(lambda: node.replica.availability.suspension is not None)
     return node
 
 
@@ -54,7 +54,7 @@ async def test_a_full_disk_does_not_prevent_a_manual_backup(world: World, is_log
     world.start_all()
     await world.wait_for_leader()
     node = await write_and_fill_disk(world, is_log_full=is_log_full)
-    backups, index, told = node.administration.backups, node.replica.applied_index, {}
+    backups, index, told = node.administration.backups, node.replica.machine.applied_index, {}
     with trio.fail_after(30):
         while "id" not in told:
             told = await backups.begin(told)

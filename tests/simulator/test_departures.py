@@ -228,7 +228,7 @@ def test_the_last_member_admits_nobody_while_it_stops(has_dead_learner: bool) ->
 @pytest.mark.simulation(seed=1, replicas=2)
 async def test_a_member_that_becomes_the_last_one_while_it_leaves_reports_no_problem(world: World) -> None:
     last, learner = await form(world, 1)
-    last.replica.propose_change(MembershipChange((Step(StepKind.REMOVE, member(learner)),)))
+    last.replica.intake.propose_change(MembershipChange((Step(StepKind.REMOVE, member(learner)),)))
     with trio.fail_after(1):
         await last.administration.call("remove_server", {"peer_id": last.peer_id, "is_leaving": True})
 
@@ -264,7 +264,9 @@ async def test_a_member_without_a_majority_gives_up_and_stays_a_voter(world: Wor
     leaving, *others = await form(world, 3)
     for node in others:
         await node.kill()
-    with trio.fail_after(LEAVE_TIMEOUT_S + 2 * leaving.replica.timing.election_s + 1):  # it first has to step down
+    with trio.fail_after(
+        LEAVE_TIMEOUT_S + 2 * leaving.replica.roster.timing.election_s + 1
+    ):  # it first has to step down
         assert await leave(world, leaving) != [""]
     world.start_all()
     await world.wait_for_leader()
@@ -278,18 +280,18 @@ async def test_a_member_that_missed_its_removal_learns_of_it_and_can_be_stopped(
     nodes = await form(world, 3)
     removed = nodes.pop(number)
     world.network.partition([removed.peer_id], list(names(*nodes)))
-    nodes[0].replica.propose_change(MembershipChange((Step(StepKind.REMOVE, member(removed)),)))
+    nodes[0].replica.intake.propose_change(MembershipChange((Step(StepKind.REMOVE, member(removed)),)))
     await trio.sleep(3)
-    assert not removed.replica.is_removed
+    assert not removed.replica.roster.is_removed
     world.network.heal()
-    await world.wait_until(lambda: removed.replica.is_removed, 10)
+    await world.wait_until(lambda: removed.replica.roster.is_removed, 10)
     status = await removed.administration.call("status", {})
     assert {one["peer_id"] for one in status["members"]} == names(*nodes)
     assert "no longer a member" in " ".join(status["warnings"])
     assert (await removed.administration.call("can_stop", {}))["can_stop"]
 
     await nodes[0].administration.add(member(removed), is_voter=False, timeout_s=5)
-    await world.wait_until(lambda: not removed.replica.is_removed, 5)
+    await world.wait_until(lambda: not removed.replica.roster.is_removed, 5)
 
 
 @pytest.mark.simulation(seed=1, replicas=4)
@@ -307,4 +309,4 @@ async def test_a_new_member_does_not_take_an_outdated_member_list_for_its_remova
     await other.kill()
     await trio.sleep(20)
     assert member(new) not in outdated.replica.raft.membership.all_members()
-    assert new.replica.raft.leader is None and not new.replica.is_removed
+    assert new.replica.raft.leader is None and not new.replica.roster.is_removed

@@ -135,7 +135,9 @@ async def test_a_session_that_is_opened_on_a_detour_belongs_to_the_own_node(worl
         session = client.connector.session.id
         here.resume()
         await until_served_by(client, here)
-        assert here.replica is not None and here.replica.presences()[session] == client.name
+        assert (
+            here.replica is not None and here.replica.machine.sessions.presences(here.peer_id)[session] == client.name
+        )
 
 
 @pytest.mark.simulation(seed=1)

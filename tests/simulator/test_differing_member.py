@@ -78,9 +78,9 @@ def test_a_full_disk_does_not_allow_stale_reads_of_a_differing_state():
         writer, reader = await connect(world, host=others[0]), await connect(world, host=here)
         with patch.object(here.replica.compaction, "ask_leader"):
             await writer.submit(Book("b"))
-            await world.wait_until(lambda: here.replica.suspension is not None)
+            await world.wait_until(lambda: here.replica.availability.suspension is not None)
             make_full(here)
-            while not here.replica.is_disk_full:
+            while not here.replica.availability.is_disk_full:
                 await writer.submit(Put("large", bytes(400_000)))
             assert (await ask_stale(reader, Get("b/0"))).value == b"1"
 
@@ -103,7 +103,7 @@ def test_a_read_that_was_postponed_for_a_slow_client_gets_no_differing_row():
                 await world.wait_until(lambda: postpone.called)
             with patch.object(here.replica.compaction, "ask_leader"), patch.object(RelayRoute, "_search", find_nobody):
                 await writer.submit(Book("b"))
-                await world.wait_until(lambda: here.replica.suspension is not None)
+                await world.wait_until(lambda: here.replica.availability.suspension is not None)
                 serve, _ = postpone.call_args.args
                 serve()
                 await trio.sleep(0.1)

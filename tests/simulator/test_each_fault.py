@@ -172,7 +172,9 @@ async def test_a_snapshot_installed_under_load_survives_kills_half_way(
         await client.submit(Put("last", b"word"))
         entry = await client.query(Get("k1"))
         assert entry is not None and entry.value == written["k1"]
-    await world.wait_until(lambda: len({node.replica and node.replica.applied_index for node in world.nodes}) == 1)
+    await world.wait_until(
+        lambda: len({node.replica and node.replica.machine.applied_index for node in world.nodes}) == 1
+    )
     world.observe()
 
 
@@ -248,7 +250,9 @@ async def test_timers_fire_exactly_once_across_leader_changes(world: World) -> N
         await trio.sleep(20)
         await client.submit(Put("last", b"word"))
     assert len(leaders) > 1
-    await world.wait_until(lambda: len({node.replica and node.replica.applied_index for node in world.nodes}) == 1)
+    await world.wait_until(
+        lambda: len({node.replica and node.replica.machine.applied_index for node in world.nodes}) == 1
+    )
     for node in world.nodes:
         assert node.replica is not None
         (alarms,) = [fsm for fsm in node.replica.machine.active_fsms() if isinstance(fsm, Alarms)]

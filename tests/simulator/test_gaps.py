@@ -123,7 +123,7 @@ def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -
         with patch.object(Applying, "apply", apply_later):
             await gaps.stop(site.world, WEEKEND_S)
             leader = await site.world.wait_for_leader()
-            leader.replica.proposer.propose_first(leader.replica.upkeep.announcement())
+            leader.replica.proposer.propose_first(leader.replica.maintenance.upkeep.announcement())
             await trio.sleep(1)
         for applying, entries in withheld.items():
             apply(applying, entries)

@@ -53,12 +53,12 @@ def test_a_gate_gives_every_reason_until_the_last_check_has_none() -> None:
 @on_any_member
 def test_a_session_opens_only_after_the_gate(is_on_follower: bool, caplog: pytest.LogCaptureFixture) -> None:
     async def story(world: World, leader: SimulatedNode, home: SimulatedNode) -> None:
-        leader.replica.gate.add(cause)
+        leader.replica.availability.gate.add(cause)
         async with world.client(home=home) as client:
             await trio.sleep(20)
             assert not len(leader.replica.machine.sessions)
             assert cause() in client.connector.session.why_not_served[1]
-            leader.replica.gate.remove(cause)
+            leader.replica.availability.gate.remove(cause)
             await client.submit(Put("key", b"1"), timeout_s=2)
             assert not client.connector.session.why_not_served[1]
 
@@ -71,7 +71,7 @@ def test_a_holder_loses_its_session_by_its_own_deadline(is_on_follower: bool) ->
     async def story(world: World, leader: SimulatedNode, home: SimulatedNode) -> None:
         async with world.client(ttl_s=10, home=home) as client:
             await client.opened()
-            leader.replica.gate.add(cause)
+            leader.replica.availability.gate.add(cause)
             await trio.sleep(10.2)
             assert client.is_past_deadline
 
@@ -83,7 +83,7 @@ def test_commands_and_linearizable_reads_time_out_with_the_reason(is_on_follower
     async def story(world: World, leader: SimulatedNode, home: SimulatedNode) -> None:
         async with world.client(ttl_s=60, home=home) as client:
             await client.opened()
-            leader.replica.gate.add(cause)
+            leader.replica.availability.gate.add(cause)
             for call in (partial(client.submit, Put("key", b"1")), partial(client.query, Get("key"))):
                 with pytest.raises(errors.TauraftError, match=cause()):
                     await call(timeout_s=3)
@@ -94,7 +94,7 @@ def test_commands_and_linearizable_reads_time_out_with_the_reason(is_on_follower
 
 def test_the_leader_drops_the_commands_of_a_follower_that_has_no_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(world: World, leader: SimulatedNode, home: SimulatedNode) -> None:
-        leader.replica.gate.add(cause)
+        leader.replica.availability.gate.add(cause)
         async with world.client(home=home):
             await trio.sleep(5)
             assert not len(leader.replica.machine.sessions)
@@ -116,10 +116,10 @@ def test_a_lock_that_a_timer_grants_is_withheld_until_the_gate_opens() -> None:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_for_lock)
                 await trio.sleep(1)
-                leader.replica.gate.add(cause)
+                leader.replica.availability.gate.add(cause)
                 await trio.sleep(10)
                 assert len(leader.replica.machine.sessions) == 1 and not granted.is_set()
-                leader.replica.gate.remove(cause)
+                leader.replica.availability.gate.remove(cause)
                 await world.wait_until(granted.is_set, 1)
 
     play(story)
@@ -132,13 +132,13 @@ def test_every_member_of_an_idle_cluster_reports_the_leaders_reason_and_is_not_r
             return [one.value for one in samples if one.name == "tauraft_is_ready"]
 
         await trio.sleep(30)
-        leader.replica.gate.add(cause)
+        leader.replica.availability.gate.add(cause)
         await trio.sleep(30)
         for node in world.nodes:
             text = report.warnings(node.replica)[0]
             assert cause() in text and report.topics(node.replica)[text] == "gate"
         assert readiness() == [0, 0, 0]
-        leader.replica.gate.remove(cause)
+        leader.replica.availability.gate.remove(cause)
         await world.wait_until(lambda: readiness() == [1, 1, 1], 1)
 
     play(story)

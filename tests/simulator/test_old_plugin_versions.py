@@ -66,7 +66,7 @@ async def upgrade(world: World, nodes: Sequence[SimulatedNode], plugins: Sequenc
 async def join(world: World, node: SimulatedNode, plugins: Sequence[object]) -> None:
     leader = await world.wait_for_leader()
     step = Step(StepKind.ADD_LEARNER, Member(node.peer_id, node.incarnation))
-    replica_of(leader).propose_change(MembershipChange((step,)))
+    replica_of(leader).intake.propose_change(MembershipChange((step,)))
     node.plugins = plugins
     node.start()
     await is_serving(world, node)
@@ -90,7 +90,7 @@ async def must_all_serve(world: World, nodes: Sequence[SimulatedNode], total: in
     assert await add(world) == total
     for node in nodes:
         await is_serving(world, node)
-        assert replica_of(node).missing_plugin is None
+        assert replica_of(node).availability.missing_plugin is None
 
 
 async def run_slowly(work: Callable[[], object]) -> object:
@@ -105,9 +105,9 @@ STEPS: dict[str, Callable[[SimulatedNode], bool]] = {
     "during the first snapshot": lambda node: "tmp-1" in node.disk.list_directory("/node/snapshots"),
     "after the first snapshot": lambda node: len(snapshots_of(node)) == 1,
     "after the second snapshot": lambda node: (
-        len(snapshots_of(node)) == 2 and NAME not in replica_of(node).old_versions.cleared
+        len(snapshots_of(node)) == 2 and NAME not in replica_of(node).health.remarks.cleared
     ),
-    "after the log is compacted": lambda node: NAME in replica_of(node).old_versions.cleared,
+    "after the log is compacted": lambda node: NAME in replica_of(node).health.remarks.cleared,
 }
 
 
@@ -151,7 +151,7 @@ def test_a_new_member_with_only_the_new_class_can_join_under_any_leader(leading:
         await upgrade(world, voters)
         await until_removable(world, voters[0])
         while (leader := await world.wait_for_leader()) is not voters[leading]:
-            replica_of(leader).raft.transfer(replica_of(voters[leading]).me)
+            replica_of(leader).raft.transfer(replica_of(voters[leading]).roster.me)
             await trio.sleep(1)
         await is_serving(world, leader)
         await join(world, world.nodes[3], NEW)
@@ -176,7 +176,7 @@ async def test_a_learner_that_missed_the_upgrade_is_named_until_it_has_caught_up
     await upgrade(world, [learner], plugins)
     if plugins is NEW:
         await trio.sleep(10)
-        assert "until `tauraft status` says" in str(replica_of(learner).missing_plugin)
+        assert "until `tauraft status` says" in str(replica_of(learner).availability.missing_plugin)
         assert [needed_by(node) for node in voters] == 3 * [[learner.peer_id]]
         await upgrade(world, [learner], NEW)  # it has stored the leader's snapshot meanwhile
     await until_removable(world, voters[0])
@@ -191,7 +191,7 @@ async def test_the_leader_keeps_the_old_entries_for_a_connected_member_that_is_b
     await join(world, learner, BOTH)
     await upgrade(world, voters)
     leader = await world.wait_for_leader()
-    await world.wait_until(lambda: replica_of(leader).is_connected(learner.peer_id))
+    await world.wait_until(lambda: replica_of(leader).roster.is_connected(learner.peer_id))
     learner.pause()
     await world.wait_until(lambda: version_of(leader) == 2)
     await trio.sleep(2)
@@ -235,7 +235,7 @@ async def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next
             await replica_of(node).compaction.take()
     await upgrade(world, [node])
     await until_removable(world, node)
-    assert replica_of(node).log_store.first_index > snapshots_of(node)[-1].meta.index
+    assert replica_of(node).log.store.first_index > snapshots_of(node)[-1].meta.index
     await cut_power_and_start(world, [node], NEW)
     await must_all_serve(world, [node], 20 + 10 * snapshots)
 
@@ -246,8 +246,10 @@ async def test_a_retired_plugin_can_be_removed_once_the_status_says_so(world: Wo
     replica_of(await world.wait_for_leader()).propose_system(Retire(NAME))
     await until_removable(world, nodes[0])
     await cut_power_and_start(world, nodes, ())
-    await world.wait_until(lambda: all(node.replica and node.replica.upgrades.caught_up_at >= 0 for node in nodes))
-    assert [replica_of(node).missing_plugin for node in nodes] == 3 * [None]
+    await world.wait_until(
+        lambda: all(node.replica and node.replica.maintenance.upgrades.caught_up_at >= 0 for node in nodes)
+    )
+    assert [replica_of(node).availability.missing_plugin for node in nodes] == 3 * [None]
 
 
 @pytest.mark.simulation(seed=0)
@@ -263,7 +265,7 @@ async def test_an_upgrade_that_failed_is_not_replayed_with_the_fixed_code(world:
     await upgrade(world, nodes, (TallyV1, Broken))
     await trio.sleep(5)
     leader = replica_of(await world.wait_for_leader())
-    leader.propose_system(Activate(NAME, 2, leader.registry.digest_of(NAME, 2)))  # as if its trial had passed
+    leader.propose_system(Activate(NAME, 2, leader.machine.registry.digest_of(NAME, 2)))  # as if its trial had passed
     await world.wait_until(lambda: bool(leader.machine.system.trials[NAME].failure))
     await trio.sleep(3)
     await upgrade(world, nodes[:1], (TallyV1, Fixed))

@@ -162,7 +162,7 @@ def test_a_learner_that_may_be_stopped_is_not_made_a_voter() -> None:
         learner.start()
         await world.wait_until(lambda: learner.replica is not None)
         verdict = await learner.administration.call("can_stop", {"reserve": True})
-        assert verdict["can_stop"] and learner.replica.leader is None
+        assert verdict["can_stop"] and learner.replica.roster.leader is None
         world.network.heal()
         await world.wait_until(is_ready)
         await trio.sleep(3)  # the leader learns that the learner is healthy again

@@ -66,14 +66,14 @@ async def test_no_plain_entry_passes_a_timer_that_an_entry_in_flight_has_set(wor
             await trio.sleep(0.03)
             await client.submit(Put("total/0", b"later"))
         await trio.sleep(1)
-    assert shop_on(leader).totals[0] == 1 and leader.replica.answer(Get("total/0")).value == b"later"
+    assert shop_on(leader).totals[0] == 1 and leader.replica.machine.runner.answer(Get("total/0")).value == b"later"
 
 
 async def test_commands_of_bundled_plugins_are_logged_as_they_are(world):
     leader = await start(world)
     async with world.client(home=leader) as client:
         await client.submit(Put("k", b""))
-        index = leader.replica.applied_index
+        index = leader.replica.machine.applied_index
         await client.submit(Put("large", bytes(200_000), ttl=0.1))
         await trio.sleep(1)
         assert {batch.is_plain for batch in batches_after(leader, index)} == {True}
@@ -83,7 +83,7 @@ async def test_large_effects_are_spread_over_entries_and_appear_at_once(world):
     leader = await start(world)
     async with world.client(home=leader) as client:
         await client.submit(Put("k", b""))
-        index, counts = leader.replica.applied_index, set()
+        index, counts = leader.replica.machine.applied_index, set()
         leader.replica.machine.listeners.on_changes.append(lambda frames: counts.add(len(shop_on(leader).pages)))
         await client.submit(Shop.publish(0, bytes(PIECE_BYTES // 4), 9))
         assert [batch.piece for batch in batches_after(leader, index) if batch.effects] == [(0, 3), (1, 3), (2, 3)]

@@ -126,10 +126,10 @@ async def test_the_followers_give_up_a_failed_leader_within_the_election_timeout
 ) -> None:
     leader = await become_idle(world)
     survivors = [replica_of(node) for node in followers_of(world, leader)]
-    old = replica_of(leader).me
+    old = replica_of(leader).roster.me
     await fail(world, leader)
     assert await seconds_until(world, lambda: all(one.raft.leader != old for one in survivors)) <= within_s
-    await world.wait_until(lambda: any(one.is_leader for one in survivors), 4 * TIMING.election_s)
+    await world.wait_until(lambda: any(one.roster.is_leader for one in survivors), 4 * TIMING.election_s)
 
 
 @pytest.mark.simulation(seed=3)
@@ -137,7 +137,7 @@ async def test_the_followers_give_up_a_failed_leader_within_the_election_timeout
 async def test_a_leader_that_is_cut_off_steps_down_within_two_election_timeouts(world: World) -> None:
     leader = await become_idle(world)
     isolate(world, leader)
-    assert await seconds_until(world, lambda: not replica_of(leader).is_leader) <= 2 * TIMING.election_s + BEAT_S
+    assert await seconds_until(world, lambda: not replica_of(leader).roster.is_leader) <= 2 * TIMING.election_s + BEAT_S
 
 
 @pytest.mark.simulation(seed=4)
@@ -146,13 +146,13 @@ async def test_a_silent_follower_is_reported_and_the_namespaces_are_quiescent_ag
 ) -> None:
     leader = await become_idle(world)
     replica, away = replica_of(leader), followers_of(world, leader)[0]
-    term, member = replica.raft.term, replica_of(away).me
+    term, member = replica.raft.term, replica_of(away).roster.me
     away.pause()
     noticed_s = await seconds_until(world, lambda: replica.health.members()[member].state is HealthState.UNREACHABLE)
     assert noticed_s <= replica.health.limits.silent_ns / 1e9 + 2 * BEAT_S
     away.resume()
     await world.wait_until(lambda: are_quiescent(world), 10)
-    assert replica.is_leader
+    assert replica.roster.is_leader
     assert replica.raft.term == term
 
 
@@ -190,11 +190,11 @@ async def test_a_replica_that_drops_all_frames_causes_no_election_in_other_names
 ) -> None:
     leader = await become_idle(world, 5)
     others = [one for node in world.nodes for one in node.other_replicas]
-    assert any(one.is_leader for one in leader.other_replicas)
-    changes = [one.leader_changes for one in others]
+    assert any(one.roster.is_leader for one in leader.other_replicas)
+    changes = [one.roster.leader_changes for one in others]
     monkeypatch.setattr(replica_of(followers_of(world, leader)[0]).inbox, "_take_frame", lambda *arguments: None)
     await trio.sleep(4 * TIMING.election_s)
-    assert changes == [one.leader_changes for one in others]
+    assert changes == [one.roster.leader_changes for one in others]
 
 
 @pytest.mark.slow
@@ -224,7 +224,7 @@ async def test_a_ttl_ends_on_time_after_idleness(world: World, is_leader_killed:
     assert are_quiescent(world)
     if is_leader_killed:
         await leader.kill()
-    await world.wait_until(lambda: replica_of(follower).answer(Get("key")) is None)
+    await world.wait_until(lambda: replica_of(follower).machine.runner.answer(Get("key")) is None)
     # The clocks drift by up to 1 %, and a new leader continues from the last heartbeat.
     assert ttl_s * 0.98 <= trio.current_time() - written_s <= ttl_s * 1.02 + BEAT_S * is_leader_killed
 
@@ -232,14 +232,14 @@ async def test_a_ttl_ends_on_time_after_idleness(world: World, is_leader_killed:
 @pytest.mark.simulation(seed=9)
 async def test_a_quiescent_leader_that_was_paused_does_not_count_the_pause(world: World) -> None:
     leader = await become_idle(world)
-    before_ns = replica_of(leader).now_of_reads_ns(0)
+    before_ns = replica_of(leader).leading.now_of_reads_ns(0)
     for node in world.nodes:
         node.pause()
     await trio.sleep(60)
     for node in world.nodes:
         node.resume()
     await trio.sleep(1)
-    now_ns = replica_of(await world.wait_for_leader()).now_of_reads_ns(0)
+    now_ns = replica_of(await world.wait_for_leader()).leading.now_of_reads_ns(0)
     assert (now_ns - before_ns) / 1e9 <= 1.1 + TIMING.election_s
 
 
@@ -249,7 +249,7 @@ async def test_a_brief_heartbeat_counts_only_from_the_leader_of_this_cluster_and
     follower, other = followers_of(world, leader)
     replica = replica_of(follower)
     hear, now_ns = replica._quiescence.hear_heartbeat, follower.clock.monotonic_ns()
-    good = BriefHeartbeat(world.namespace, replica.cluster_id, replica.raft.term, 1, replica.raft.last_index, 0)
+    good = BriefHeartbeat(world.namespace, replica.roster.cluster_id, replica.raft.term, 1, replica.raft.last_index, 0)
     assert hear(leader.peer_id, good, now_ns) >= 0
     assert hear(other.peer_id, good, now_ns) < 0
     for wrong in ({"term": good.term - 1}, {"cluster_id": b"other"}, {"last_index": good.last_index + 1}):

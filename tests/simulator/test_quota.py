@@ -37,8 +37,8 @@ def change(cluster: SimulatedCluster, kind: StepKind, number: int) -> None:
     async def propose() -> None:
         leader, node = cluster.world.leader, cluster.world.nodes[number]
         assert leader is not None and leader.replica is not None
-        leader.replica.membership_upkeep._max_voters = 1  # prevents the automatic promotion of a learner
-        leader.replica.propose_change(MembershipChange((Step(kind, Member(node.peer_id, node.incarnation)),)))
+        leader.replica.maintenance.membership._max_voters = 1  # prevents the automatic promotion of a learner
+        leader.replica.intake.propose_change(MembershipChange((Step(kind, Member(node.peer_id, node.incarnation)),)))
 
     cluster._do(propose)
     cluster.advance(3)
@@ -65,7 +65,7 @@ async def test_a_new_cluster_serves_at_once_although_it_first_sets_its_quota(wor
     world.start_all()
     await world.wait_for_leader()
     began_s = trio.current_time()
-    await world.wait_until(lambda: node.replica.upkeep.is_settled)
+    await world.wait_until(lambda: node.replica.maintenance.upkeep.is_settled)
     assert node.replica.machine.system.quota.size_bytes == 100 * MIB
     assert trio.current_time() - began_s < 0.5
 
@@ -328,7 +328,7 @@ def test_a_learner_that_is_too_small_for_the_state_is_promoted_only_once_it_has_
         fill(cluster.client(), 9)
         change(cluster, StepKind.ADD_LEARNER, small)
         give_memory(cluster, *(memory_for(8 if number == small else 100) for number in range(3)))
-        leader.membership_upkeep._max_voters = 3
+        leader.maintenance.membership._max_voters = 3
         cluster.advance(5)
         assert len(leader.raft.membership.voters) == 2
         give_memory(cluster, *[memory_for(100)] * 3)

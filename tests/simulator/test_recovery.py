@@ -73,7 +73,7 @@ async def test_only_the_survivor_with_the_best_log_may_be_recovered(world: World
     with pytest.raises(Refused, match=f"{ahead.peer_id} has more of the log"):
         await recover(behind)
     assert (await recover(ahead))["survivors"] == [behind.peer_id]
-    assert "run `tauraft recover`" in behind.replica.unavailable_reason
+    assert "run `tauraft recover`" in behind.replica.availability.unavailable_reason
 
 
 @pytest.mark.simulation(seed=1, replicas=5)
@@ -202,4 +202,4 @@ async def test_a_member_that_votes_but_answers_no_calls_does_not_count_as_lost(w
 async def test_a_call_that_is_repeated_after_a_restart_reports_that_the_recovery_took_place(world: World) -> None:
     (node,) = await start(world)
     with pytest.raises(Refused, match="the recovery has succeeded"):
-        await recover(node, successor=node.replica.cluster_id)
+        await recover(node, successor=node.replica.roster.cluster_id)

@@ -44,7 +44,7 @@ def play(story: Story, *, seed: int = 1, prepare: Callable[[World], object] = la
 
 
 def through(node: SimulatedNode) -> str:
-    return "" if node.replica is None else node.replica.relayed_through
+    return "" if node.replica is None else node.replica.availability.relayed_through
 
 
 async def cut_from_leader(world: World, leader: SimulatedNode, here: SimulatedNode) -> None:
@@ -132,7 +132,7 @@ async def test_a_member_relays_the_commands_of_a_plugin_that_it_lacks(world: Wor
     here = world.nodes[0]
     await upgraded_without(world, here)
     here.start()
-    await world.wait_until(lambda: here.replica is not None and here.replica.stopped.is_set())
+    await world.wait_until(lambda: here.replica is not None and here.replica.availability.stopped.is_set())
     async with world.client(host=here) as client:
         await client.submit(Add("new"))
         await client.submit(Put("key", b"1"))

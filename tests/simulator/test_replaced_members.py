@@ -54,7 +54,7 @@ async def replace_all_but(hosts: SimulatedHosts, away: SimulatedHost) -> None:
     replica, administration = namespace.replica, namespace.administration
     assert replica is not None and administration is not None
     for name in ("n0", "n1"):
-        await hosts.until(lambda: replica.leader is not None)
+        await hosts.until(lambda: replica.roster.leader is not None)
         await administration.call("remove_server", {"peer_id": name})
         await hosts.by_name[name].kill()
     await voters_are(hosts, away.name, *LATER)
@@ -82,7 +82,7 @@ async def test_an_absent_member_finds_the_cluster_after_all_others_were_replaced
         hosts.network.heal()
     else:
         away.start()
-    await hosts.until(lambda: away.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
+    await hosts.until(lambda: away.roster.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
     assert await away.has("meanwhile")
     await hosts.by_name["n4"].kill()
     await hosts.by_name["n3"].write("with it alone")
@@ -101,7 +101,7 @@ async def test_a_member_removed_while_absent_finds_the_new_members_and_rejoins(h
     assert administration is not None
     await administration.call("remove_server", {"peer_id": "n2"})
     away.start()
-    await hosts.until(lambda: away.cluster_id is not None and len(away.voters) == 3)
+    await hosts.until(lambda: away.roster.cluster_id is not None and len(away.voters) == 3)
     assert await away.has("meanwhile")
 
 
@@ -115,11 +115,11 @@ async def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_mem
     """All nodes stop while the removal is in some logs but not committed. The next leader commits it."""
     await form(hosts)
     await trio.sleep(1)
-    by_name = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
+    by_name = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).roster.is_leader)
     leader, leaving, third = by_name
     hosts.network.partition([leader.name], [third.name] if was_sent else [leaving.name, third.name])
-    removal = MembershipChange((Step(StepKind.REMOVE, replica_of(leaving).me),))
-    index = replica_of(leader).propose_change(removal)
+    removal = MembershipChange((Step(StepKind.REMOVE, replica_of(leaving).roster.me),))
+    index = replica_of(leader).intake.propose_change(removal)
     while replica_of(leaving if was_sent else leader).raft.log.stable < index:
         await trio.sleep(0.0001)
     assert replica_of(leader).raft.commit < index
@@ -138,7 +138,7 @@ async def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_mem
 @pytest.mark.simulation(seed=1, count=3)
 async def test_a_member_that_is_removed_while_it_runs_stays_out(hosts: SimulatedHosts) -> None:
     await form(hosts)
-    leader, removed, _ = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
+    leader, removed, _ = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).roster.is_leader)
     administration = namespace_of(leader).administration
     assert administration is not None
     await administration.call("remove_server", {"peer_id": removed.name})

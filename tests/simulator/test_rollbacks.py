@@ -147,8 +147,8 @@ def with_learner(monkeypatch):
 
         async def demote():
             leader, other = (cluster.world.nodes[number].replica for number in (voter, 1 - voter))
-            leader.membership_upkeep._max_voters = 1
-            leader.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, other.me),)))
+            leader.maintenance.membership._max_voters = 1
+            leader.intake.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, other.roster.me),)))
 
         cluster._do(demote)
         cluster.advance(3)
@@ -193,7 +193,7 @@ def test_a_held_plugin_refuses_what_the_old_package_could_not_read(cluster):
 
 def test_a_canary_refuses_a_new_command_that_its_leader_does_not_know():
     with filled(3) as cluster:
-        number = next(number for number, node in enumerate(cluster.world.nodes) if not node.replica.is_leader)
+        number = next(number for number, node in enumerate(cluster.world.nodes) if not node.replica.roster.is_leader)
         install(cluster, First, Second, number=number)
         cluster.advance(2)
         with pytest.raises(InvalidCommand, match="what the next version is waiting for"):
@@ -324,8 +324,8 @@ def test_a_member_that_is_rolled_back_too_late_recovers_with_the_new_package():
 
         cluster._do(ask_for_a_snapshot)
         wait_for(cluster, is_upgraded, leader)
-        assert cluster.world.nodes[late].replica._log.snapshot.index == index
-        assert cluster.world.nodes[late].replica.applied_index > index
+        assert cluster.world.nodes[late].replica.log.snapshot.index == index
+        assert cluster.world.nodes[late].replica.machine.applied_index > index
         install(cluster, First, Second, number=late)
         cluster.heal()
         assert cluster.client(late).query(Second.indexed()) == ROWS
@@ -349,7 +349,7 @@ def test_a_member_that_loads_a_large_snapshot_does_not_end_the_migration(monkeyp
             return await open_snapshot(meta)
 
         async def compact():
-            leader._log.store.compact_prefix(await leader.compaction.take())
+            leader.log.store.compact_prefix(await leader.compaction.take())
 
         snapshots._open_patiently = open_slowly
         cluster.partition({late})

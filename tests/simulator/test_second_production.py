@@ -47,14 +47,16 @@ def replica_of(host: SimulatedHost) -> Replica:
 
 async def heal(host: SimulatedHost, keep: SimulatedHost, **arguments: Any) -> Any:
     assert host.namespace is not None and host.namespace.administration is not None
-    return await host.namespace.administration.call("heal", {"keep": replica_of(keep).cluster_id.hex(), **arguments})
+    return await host.namespace.administration.call(
+        "heal", {"keep": replica_of(keep).roster.cluster_id.hex(), **arguments}
+    )
 
 
 async def back_up(host: SimulatedHost) -> Backup:
     await host.write("data")
     assert host.acknowledged and host.namespace is not None and host.namespace.administration is not None
     await host.namespace.administration.backups.write_archive(host.disk, "/backup.tar")
-    return replica_of(host).cluster_id, read_whole(host.disk, "/backup.tar")
+    return replica_of(host).roster.cluster_id, read_whole(host.disk, "/backup.tar")
 
 
 async def restore(host: SimulatedHost, backup: Backup, *, hold_off_s: float | None = None, age_ns: int = 0) -> None:
@@ -153,7 +155,7 @@ async def test_hosts_that_restore_one_backup_say_how_to_end_the_wait(hosts: Simu
         await restore(host, backup)
     await never(hosts, [Contender(host) for host in hosts.by_name.values()], 1)
     for host in hosts.by_name.values():
-        assert "`tauraft heal --keep ID`" in replica_of(host).unavailable_reason
+        assert "`tauraft heal --keep ID`" in replica_of(host).availability.unavailable_reason
         assert any("was restored or recovered, but" in text for text in report.warnings(replica_of(host)))
     await heal(first, first)
     await hosts.until(lambda: hosts.clusters() == {first.cluster_id})
@@ -244,7 +246,7 @@ async def test_the_old_leader_reports_a_recovered_member_as_a_rival_and_a_follow
     hosts: SimulatedHosts,
 ) -> None:
     _, *others = await recover_a_member_of_a_healthy_cluster(hosts)
-    follower, leader = sorted(others, key=lambda host: replica_of(host).is_leader)
+    follower, leader = sorted(others, key=lambda host: replica_of(host).roster.is_leader)
     await hosts.until(lambda: leader.rivals == 1, 10)
     assert (await heal(follower, follower))["dissolved"]
     await hosts.until(lambda: len(hosts.clusters()) == 1 and not any(host.rivals for host in others), 30)
@@ -381,7 +383,7 @@ async def test_a_copy_below_its_expect_serves_soon_after_its_original_has_stoppe
     await restore(copy, await back_up(original))
     await hosts.until(lambda: copy.rivals == 1)
     await original.kill()
-    await hosts.until(lambda: not replica_of(copy).gate.reason, 60)
+    await hosts.until(lambda: not replica_of(copy).availability.gate.reason, 60)
 
 
 @pytest.mark.simulation(seed=1, count=2)

@@ -10,7 +10,7 @@ from tauraft.errors import Refused
 from tauraft.facade.version_checks import LEVEL_WAIT_S
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.server.administration import report
-from tauraft.server.replica import Timing, name_of
+from tauraft.server.replica import Timing
 from tauraft.server.state_machine import levels
 from tauraft.simulator.world import run_world
 from tests.simulator.chaos.programs import Program
@@ -75,7 +75,9 @@ def test_old_data_is_served_at_the_newest_level_although_a_member_stays_away(pre
         await upgrade(first, second)
         assert await level_at_start(world, first) == levels.NEWEST
         away.start()
-        await world.wait_until(lambda: away.replica is not None and away.replica.missing_plugin is not None)
+        await world.wait_until(
+            lambda: away.replica is not None and away.replica.availability.missing_plugin is not None
+        )
         await upgrade(away)
         assert await level_at_start(world, away) == levels.NEWEST
 
@@ -91,7 +93,7 @@ def test_a_start_fails_and_names_a_running_member_that_is_too_old():
         refusal = await level_at_start(world, first)
         assert isinstance(refusal, Refused) and refusal.code == "older-members"
         assert trio.current_time() - began_s >= LEVEL_WAIT_S
-        named = f": {name_of(first.replica, old.replica.me)}. A rolling upgrade works only from"
+        named = f": {first.replica.roster.name_of(old.replica.roster.me)}. A rolling upgrade works only from"
         assert named in str(refusal) and any(named in warning for warning in report.warnings(first.replica))
         assert {node.replica.machine.state.level for node in world.nodes} == {OLD}
         await upgrade(old)

@@ -24,9 +24,11 @@ def test_a_restarted_cluster_elects_a_leader_before_the_election_timeout(replica
         leader = await world.wait_for_leader()
         if world.random.random() < 0.5:  # after a change, nodes must apply their log to know the voters
             assert leader.replica is not None
-            index = leader.replica.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, Member("z", 1)),)))
+            index = leader.replica.intake.propose_change(
+                MembershipChange((Step(StepKind.ADD_LEARNER, Member("z", 1)),))
+            )
             await world.wait_until(
-                lambda: all(node.replica and node.replica.applied_index >= index for node in world.nodes)
+                lambda: all(node.replica and node.replica.machine.applied_index >= index for node in world.nodes)
             )
         for node in world.nodes:
             await node.cut_power()
@@ -59,4 +61,4 @@ async def test_a_restarted_follower_does_not_depose_the_leader(world: World, see
                 await node.kill()
                 node.start()
                 await trio.sleep(world.random.uniform(0, 2))
-    assert leader.replica.is_leader and leader.replica.raft.term == term
+    assert leader.replica.roster.is_leader and leader.replica.raft.term == term

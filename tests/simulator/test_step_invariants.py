@@ -10,7 +10,8 @@ from tauraft.core import Raft
 from tauraft.core.roles import leader
 from tauraft.fsm.tables import FrozenView
 from tauraft.fsm.turns import GivenInTurn
-from tauraft.server.replica import Replica, opening
+from tauraft.server.replica import opening
+from tauraft.server.replica.output import Output
 from tauraft.server.state_machine import Machine
 from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.sessions.store import Sessions
@@ -51,10 +52,10 @@ def save_without_vote(log, state):
     log.append((), replace(state, vote=None))
 
 
-def send_before_writing(replica, ready, write=Replica._write):
+def send_before_writing(output, ready, write=Output._write):
     if ready.entries:
-        replica._send(ready.messages_after_persist)
-    write(replica, ready)
+        output._outbox.send(ready.messages_after_persist)
+    write(output, ready)
 
 
 def commit_with_half(membership, match):
@@ -90,7 +91,7 @@ def test_the_checkers_do_not_change_the_course_of_a_run(monkeypatch):
     ("owner", "name", "bug", "rule"),
     [
         (SegmentLog, "save_hard_state", save_without_vote, "on disk before it is sent.*Vote"),
-        (Replica, "_write", send_before_writing, "on disk before it is sent.*AppendReply"),
+        (Output, "_write", send_before_writing, "on disk before it is sent.*AppendReply"),
         (MemoryFileSystem, "sync_inode", lambda *arguments: None, "must survive a power cut"),
         (leader, "joint_committed_index", commit_with_half, "on a majority of disks"),
         (opening, "Raft", start_without_vote, "its vote must be kept.*a restart"),

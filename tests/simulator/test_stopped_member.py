@@ -39,7 +39,7 @@ async def roll_back(world, plugin):
     leader = await world.wait_for_leader()
     follower = next(node for node in world.nodes if node is not leader)
     await restart(follower, [plugin])
-    await world.wait_until(lambda: follower.replica and follower.replica.missing_plugin)
+    await world.wait_until(lambda: follower.replica and follower.replica.availability.missing_plugin)
     return leader, follower
 
 
@@ -57,8 +57,8 @@ async def check_that_it_counts(world, leader, follower):
 
 async def test_a_member_that_cannot_load_its_repair_votes_and_says_what_it_lacks(world):
     leader, follower = await roll_back(world, OTHER_PUTS)
-    assert ADDED in follower.replica.suspension.reason
-    await world.wait_until(lambda: not leader.replica.upkeep.runs_all(follower.replica.me), 5)
+    assert ADDED in follower.replica.availability.suspension.reason
+    await world.wait_until(lambda: not leader.replica.roster.runs_all(follower.replica.roster.me), 5)
     await check_that_it_counts(world, leader, follower)
 
 
@@ -89,5 +89,5 @@ async def test_a_stopped_member_keeps_the_entries_that_its_core_has_yet_to_read(
         follower.replica.applying.stop(PluginMissing("the first entry needs a plugin"))
         await world.wait_until(lambda: follower.replica.snapshots.stored())
         await trio.sleep(0.5)
-    await world.wait_until(lambda: follower.replica.log_store.first_index > index)
+    await world.wait_until(lambda: follower.replica.log.store.first_index > index)
     await check_that_it_counts(world, leader, follower)

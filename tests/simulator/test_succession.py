@@ -180,7 +180,7 @@ async def test_a_follower_claims_the_folder_of_the_cluster_that_was_dissolved_in
     folder = follower.namespace.participant._backup_folder
     folder.predecessors = (deployment.sign.cluster_id,)
     await trio.sleep(15)
-    assert folder.view.lineage == [follower.replica.cluster_id.hex(), *folder.predecessors]
+    assert folder.view.lineage == [follower.replica.roster.cluster_id.hex(), *folder.predecessors]
 
 
 async def test_a_founder_that_has_never_run_gives_way_to_the_cluster_that_the_folder_names(world: World) -> None:
@@ -212,9 +212,9 @@ async def test_a_node_of_a_dissolved_cluster_waits_only_until_the_folder_shows_t
 
 
 async def heal(deployment: Deployment, kept: Pod, discarded: Pod) -> None:
-    world, cluster_id = deployment.world, kept.replica.cluster_id
+    world, cluster_id = deployment.world, kept.replica.roster.cluster_id
     world.network.heal()
-    await world.wait_until(lambda: bool(kept.replica.rivals.known()), 120)
+    await world.wait_until(lambda: bool(kept.replica.roster.rivals.known()), 120)
     await kept.namespace.administration.call("heal", {"keep": cluster_id.hex()})
     await world.wait_until(lambda: clusters_of([discarded]) == {cluster_id}, SILENCE_S)
     await trio.sleep(5)
@@ -269,7 +269,7 @@ async def test_silence_ends_the_wait_for_a_superseded_cluster_unless_an_operator
     await stopped_pod(deployment)
     kept = bytes.fromhex(deployment.sign.cluster_id)
     [pod] = await add(deployment)
-    ended = Dissolved(pod.replica.cluster_id, kept, had_data, ())
+    ended = Dissolved(pod.replica.roster.cluster_id, kept, had_data, ())
     await pod.kill()
     leave_cluster(pod.disk, NamespacePaths("/node"), ended)
     deployment.restart([pod])

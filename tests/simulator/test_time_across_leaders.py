@@ -90,8 +90,8 @@ async def test_the_time_of_an_idle_cluster_survives_a_leader_that_sends_no_heart
     await trio.sleep(60)
     for leader, successor in ((first, second), (second, third)):
         assert leader.replica is not None and successor.replica is not None
-        leader.replica.raft.transfer(successor.replica.me)
-        leader.replica.wake()
+        leader.replica.raft.transfer(successor.replica.roster.me)
+        leader.replica.intake.wake()
         await world.wait_until(lambda: world.leader is successor)  # noqa: B023 - called before the next round
     assert await (await connect(world, third)).query(ReadTime()) / 1e9 >= 59
 
@@ -120,8 +120,8 @@ async def test_a_read_in_an_idle_cluster_sees_a_recent_time_without_waiting_for_
     assert leader.replica is not None
     for _ in range(20):
         await trio.sleep(world.random.uniform(0, 1))
-        began_s, current_ns = trio.current_time(), leader.replica.now_of_reads_ns(0)
-        assert await client.query(ReadTime()) >= current_ns - leader.replica.read_lag_ns
+        began_s, current_ns = trio.current_time(), leader.replica.leading.now_of_reads_ns(0)
+        assert await client.query(ReadTime()) >= current_ns - leader.replica.leading.read_lag_ns
         assert trio.current_time() - began_s < 0.03
 
 
@@ -154,7 +154,7 @@ async def test_a_read_whose_tick_is_lost_is_answered_by_a_leader_whose_time_is_e
     await trio.sleep(2.5)
     assert stays.replica is not None
     with pytest.MonkeyPatch.context() as losing:
-        losing.setattr(stays.replica, "propose", lambda items: None)
+        losing.setattr(stays.replica.intake, "propose", lambda items: None)
         read = await world.nursery.start(read_in_background, client)
         await trio.sleep(0.05)
         await restart(world, leader, second)

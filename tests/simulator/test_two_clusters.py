@@ -141,7 +141,7 @@ async def test_heal_merges_two_clusters_after_a_day_long_partition(hosts: Simula
     assert one.namespace.administration is not None
     replica = one.namespace.replica
     assert [sample.value for sample in measurements(replica) if sample.name == "tauraft_rival_clusters"] == [1]
-    await one.namespace.administration.call("heal", {"keep": replica.cluster_id.hex()})
-    await hosts.until(lambda: hosts.clusters() == {replica.cluster_id})
+    await one.namespace.administration.call("heal", {"keep": replica.roster.cluster_id.hex()})
+    await hosts.until(lambda: hosts.clusters() == {replica.roster.cluster_id})
     assert one.acknowledged <= await other.keys()
     assert other.acknowledged <= other.archived(tmp_path)

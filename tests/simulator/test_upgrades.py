@@ -13,7 +13,6 @@ from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.errors import InvalidCommand, PluginMissing, Refused, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table
 from tauraft.server.administration import report
-from tauraft.server.replica import name_of
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.plugin_upgrades import (
@@ -80,10 +79,10 @@ async def test_a_replica_without_the_plugin_version_stops_applying_but_stores_en
     laggard = world.nodes[seed]
     await upgraded_without(world, laggard)
     laggard.start()
-    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
     replica = laggard.replica
     assert replica is not None
-    missing = replica.missing_plugin
+    missing = replica.availability.missing_plugin
     assert isinstance(missing, PluginMissing)
     assert NAME in str(missing)
     assert "version 2" in str(missing)
@@ -96,10 +95,10 @@ async def test_a_replica_without_the_plugin_version_stops_applying_but_stores_en
     assert leader.replica is not None
     with pytest.raises(Refused, match="lacks a plugin"):
         await leader.administration.call("transfer_leadership", {"to": laggard.peer_id})
-    leader.replica.raft.transfer(replica.me)  # as a leader of an earlier release would
-    leader.replica.wake()
+    leader.replica.raft.transfer(replica.roster.me)  # as a leader of an earlier release would
+    leader.replica.intake.wake()
     await trio.sleep(2)
-    assert not replica.is_leader, "not even when it is asked to"
+    assert not replica.roster.is_leader, "not even when it is asked to"
 
     async with world.client() as client:
         await client.opened()
@@ -110,7 +109,7 @@ async def test_a_replica_without_the_plugin_version_stops_applying_but_stores_en
         for _ in range(5):
             await client.submit(Add("a"), timeout_s=30)
         await trio.sleep(2)
-        assert not replica.is_leader
+        assert not replica.roster.is_leader
         assert replica.raft.log.stable > before
         assert replica.machine.applied_index == stopped_at
         leader.start()
@@ -139,14 +138,15 @@ async def test_a_founder_without_its_plugin_still_counts_although_it_was_once_al
     if has_snapshot:
         await founder.replica.compaction.take()
     for node in others:
-        founder.replica.propose_change(MembershipChange((Step(StepKind.ADD_VOTER, node.replica.me),)))
+        founder.replica.intake.propose_change(MembershipChange((Step(StepKind.ADD_VOTER, node.replica.roster.me),)))
         await trio.sleep(3)
     world.plugins = ()
     await restart_with(founder, ())
     await trio.sleep(5)
-    assert founder.is_running and founder.replica.missing_plugin and not founder.replica.is_leader
+    assert founder.is_running and founder.replica.availability.missing_plugin and not founder.replica.roster.is_leader
     leader = await world.wait_for_leader()
-    founder.replica.introduce(node.peer_id for node in others)  # as its node does after asking a member
+    # As its node does after asking a member.
+    founder.replica.inbox.member_filter.introduce(node.peer_id for node in others)
     await next(node for node in others if node is not leader).kill()
     async with world.client(home=leader) as client:
         await client.opened()
@@ -159,7 +159,7 @@ async def test_a_voter_that_blocks_the_election_is_named_and_installing_its_pack
     laggard = world.nodes[0]
     await upgraded_without(world, laggard)
     laggard.start()
-    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
     await warned(world.nodes[1:], f"lacks {NAME} version 2")
     leader = await world.wait_for_leader()
     other = next(node for node in world.nodes if node not in (laggard, leader))
@@ -171,8 +171,8 @@ async def test_a_voter_that_blocks_the_election_is_named_and_installing_its_pack
     await leader.kill()
     await trio.sleep(10)
     assert world.leader is None and other.replica is not None and laggard.replica is not None
-    name = name_of(other.replica, laggard.replica.me)
-    assert other.replica.unavailable_reason.endswith(f"install the missing package on {name}")
+    name = other.replica.roster.name_of(laggard.replica.roster.me)
+    assert other.replica.availability.unavailable_reason.endswith(f"install the missing package on {name}")
     await restart_with(laggard, BOTH)
     await is_serving(world, other)
     async with world.client(home=other) as client:
@@ -191,13 +191,13 @@ async def test_a_replica_keeps_voting_after_a_snapshot_of_a_plugin_version_it_la
         for _ in range(30):
             await client.submit(Add("a"))
         laggard.start()
-        await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+        await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
         leader = await world.wait_for_leader()
         await leader.kill()
         total = await client.submit(Add("a"), timeout_s=30)
         assert total == 310
         assert laggard.replica is not None
-        assert not laggard.replica.is_leader
+        assert not laggard.replica.roster.is_leader
 
 
 async def with_snapshots_of_both(world: World) -> None:
@@ -217,7 +217,7 @@ async def test_a_member_downgraded_below_its_snapshots_plugin_version_still_vote
     await with_snapshots_of_both(world)
     laggard = world.nodes[0]
     await restart_with(laggard, (TallyV1,))
-    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
     async with world.client() as client:
         leader = await world.wait_for_leader()
         await leader.kill()
@@ -225,7 +225,7 @@ async def test_a_member_downgraded_below_its_snapshots_plugin_version_still_vote
             await client.submit(Add("a"), timeout_s=30)
         leader.start()
         await is_serving(world, leader)
-    assert laggard.replica is not None and not laggard.replica.is_leader
+    assert laggard.replica is not None and not laggard.replica.roster.is_leader
     await restart_with(laggard, BOTH)
     await is_serving(world, laggard)
     world.observe()
@@ -343,7 +343,7 @@ async def test_a_voter_without_the_version_compacts_its_log_with_received_snapsh
     laggard = world.nodes[0]
     await upgraded_without(world, laggard)
     laggard.start()
-    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
     assert laggard.replica is not None
     log = laggard.replica.raft.log
     async with world.client() as client:
@@ -368,7 +368,7 @@ async def test_large_commands_trigger_compaction_on_a_voter_without_the_version(
     laggard = world.nodes[0]
     await upgraded_without(world, laggard)
     laggard.start()
-    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+    await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
 
     async def put(count: int) -> None:
         async with world.client() as client:
@@ -388,5 +388,5 @@ async def test_large_commands_trigger_compaction_on_a_voter_without_the_version(
     for _ in range(8):  # frequent restarts, so that no single process receives many bytes
         await put(10)
         await restart_with(laggard, (TallyV1,))
-        await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())
+        await world.wait_until(lambda: laggard.replica is not None and laggard.replica.availability.stopped.is_set())
     await world.wait_until(lambda: entries_kept() < 60)

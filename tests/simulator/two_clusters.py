@@ -28,7 +28,7 @@ from tauraft.node.host import NodeHost
 from tauraft.node.namespace import Namespace
 from tauraft.node.new_cluster import read_archive
 from tauraft.protocol import Hello
-from tauraft.server.replica.reads import confirm_read
+from tauraft.server.replica.intake import confirm_read
 from tauraft.server.replica.replica_config import NoEngine
 from tauraft.server.state_machine.registry import load_plugins
 from tauraft.simulator.clock import SimulatedClock, WorldTime
@@ -170,15 +170,15 @@ class SimulatedHost:
         replica = namespace.replica
         members = sorted(member.peer_id for member in replica.raft.membership.all_members())
         leader, data = (
-            replica.leader and replica.leader.peer_id,
+            replica.roster.leader and replica.roster.leader.peer_id,
             "data" if replica.machine.state.has_data else "no data",
         )
-        return f"{self.name}: {replica.cluster_id.hex()[:6]} of {members}, led by {leader}, {data}"
+        return f"{self.name}: {replica.roster.cluster_id.hex()[:6]} of {members}, led by {leader}, {data}"
 
     @property
     def cluster_id(self) -> bytes | None:
         replica = None if self.namespace is None else self.namespace.replica
-        return None if replica is None or replica.raft.leader is None else replica.cluster_id
+        return None if replica is None or replica.raft.leader is None else replica.roster.cluster_id
 
     @property
     def voters(self) -> Collection[object]:
@@ -189,7 +189,7 @@ class SimulatedHost:
     def rivals(self) -> int:
         """The number of other clusters with data that this node knows of."""
         replica = None if self.namespace is None else self.namespace.replica
-        return 0 if replica is None else len(replica.rivals.known())
+        return 0 if replica is None else len(replica.roster.rivals.known())
 
     @property
     def has_data(self) -> bool:
@@ -205,7 +205,7 @@ class SimulatedHost:
         if replica is None:
             return set()
         with trio.move_on_after(10) as patience:  # a replica that leaves its cluster meanwhile never answers
-            await confirm_read(replica)
+            await confirm_read(replica.intake)
         return set() if patience.cancelled_caught else set(replica.machine.runner.answer(Keys()))
 
     def archived(self, directory: Path) -> set[str]:

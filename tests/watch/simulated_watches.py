@@ -17,7 +17,7 @@ def request(**options: Any) -> WatchRequest:
 
 async def caught_up(world: World, nodes: Sequence[SimulatedNode]) -> None:
     def level() -> bool:
-        indexes = {node.replica.applied_index if node.replica else -1 for node in nodes}
+        indexes = {node.replica.machine.applied_index if node.replica else -1 for node in nodes}
         return len(indexes) == 1 and -1 not in indexes
 
     await world.wait_until(level, 60)

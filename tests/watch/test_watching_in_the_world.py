@@ -210,7 +210,7 @@ async def test_installing_a_snapshot_resyncs_the_watches_on_that_replica(world: 
         await trio.sleep(1)
         assert absent.replica is not None
         # Loading its own snapshot also restarts the node's change log.
-        has_own_snapshot = absent.replica._log.snapshot.index > 0
+        has_own_snapshot = absent.replica.log.snapshot.index > 0
         await absent.kill()
         for number in range(700):  # more entries than the leader retains, so it must send a snapshot
             last = await writer.submit(Pin(f"{number:03}", "y"), timeout_s=30)

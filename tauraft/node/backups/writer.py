@@ -66,7 +66,7 @@ class BackupWriter:
         self._folder = folder
         self.cluster_ended = trio.Event()
         self._interval_s, self._keep = interval_s, keep
-        self._cluster_id = replica.cluster_id.hex()
+        self._cluster_id = replica.roster.cluster_id.hex()
         self._report = replica.backup_report = BackupReport(replica.clock)
         self._has_signed = False
         self._lacks_folder, self._folder_regained = False, trio.Event()
@@ -102,7 +102,9 @@ class BackupWriter:
         replica, is_saved = self._replica, False
         problem = f"{self._storage.url} did not take it within {FINAL_BACKUP_S:g} s"
         if not self._is_state_sound:
-            _log.warning("%s: this member writes no final backup, because its state is unusable", replica.namespace)
+            _log.warning(
+                "%s: this member writes no final backup, because its state is unusable", replica.roster.namespace
+            )
             return "this member's state is unusable"
         self._storage.hurry()
         with trio.move_on_after(FINAL_BACKUP_S):
@@ -114,16 +116,16 @@ class BackupWriter:
                 except _FAILURES as error:
                     problem = str(error)
                     await trio.sleep(QUICK_RETRY_S)
-            if self._standing is Standing.SUPERSEDED and not replica.is_removed:
+            if self._standing is Standing.SUPERSEDED and not replica.roster.is_removed:
                 is_saved, problem = False, f"another cluster has replaced this one in {self._storage.url}"
             elif is_saved and self._standing in _UNNAMED and replica.machine.state.has_data:
                 is_saved, problem = False, self._folder.why_not_restored(self._cluster_id)
             raft = replica.raft
-            is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
+            is_alone = raft.membership.voters | raft.membership.outgoing == {replica.roster.me}
             is_named = self._folder.view.current in ("", self._cluster_id) and self._standing not in _READ_ONLY
             may_sign = is_named and not self._has_rival
             newest, gaps = self._newest_own(self._folder.view.listing), self._folder.gaps
-            has_all_writes = is_alone and replica.applied_index == raft.last_index
+            has_all_writes = is_alone and replica.machine.applied_index == raft.last_index
             gaps.compare(newest, replica.machine, trio.current_time(), has_caught_up=has_all_writes)
             if gap := gaps.why_unprotected(replica.machine):
                 is_saved, problem = False, gap
@@ -136,7 +138,7 @@ class BackupWriter:
         if not is_saved:
             _log.error(
                 "%s: the final backup failed, so the latest writes may be only on the members' disks: %s",
-                replica.namespace,
+                replica.roster.namespace,
                 problem,
             )
         return "" if is_saved else problem
@@ -146,7 +148,7 @@ class BackupWriter:
         replica, silence = self._replica, Silence()
         while not silence.is_long_enough:
             await trio.sleep(POLL_S)
-            if replica.raft.leader is None and replica.is_removed:
+            if replica.raft.leader is None and replica.roster.is_removed:
                 with suppress(StorageProblem):
                     await self._list()
                     if self._folder.view.current == self._cluster_id:  # a foreign cluster is silent while it runs
@@ -172,8 +174,8 @@ class BackupWriter:
             if (
                 is_recovering
                 or must_claim
-                or replica.is_leader
-                or (replica.raft.leader is None and not replica.is_removed)
+                or replica.roster.is_leader
+                or (replica.raft.leader is None and not replica.roster.is_removed)
             ):
                 has_succeeded = await self._try_to_sign(is_recovering=is_recovering)
                 # A superseded cluster has no backups of its writes, so it must notice a heal soon.
@@ -182,7 +184,7 @@ class BackupWriter:
             else:
                 self._report.problems.pop("sign", None)
                 with trio.move_on_after(LOOK_AGAIN_S):
-                    await replica.leader_known.wait()
+                    await replica.roster.leader_known.wait()
 
     async def _try_to_sign(self, *, is_recovering: bool) -> bool:
         folder = self._folder
@@ -216,12 +218,12 @@ class BackupWriter:
 
     def _own_sign(self) -> Sign:
         replica, machine = self._replica, self._replica.machine
-        host = replica.upkeep.whereabouts.host
+        host = replica.roster.whereabouts.host
         return Sign(
             self._cluster_id,
             host,
             machine.state.revision,
-            peer_id=replica.peer_id,
+            peer_id=replica.roster.peer_id,
             has_data=machine.state.has_data,
             term=replica.raft.log.last_term,
             index=replica.raft.last_index,
@@ -253,14 +255,14 @@ class BackupWriter:
         while True:
             if not self._is_current:
                 with trio.move_on_after(RETRY_S):
-                    await confirm_read(replica)
-            pause_s, was_leader, leader_known = self._interval_s, replica.is_leader, replica.leader_known
+                    await confirm_read(replica.intake)
+            pause_s, was_leader, leader_known = self._interval_s, replica.roster.is_leader, replica.roster.leader_known
             self._folder_regained = trio.Event()
             try:
                 listing = await self._list()
                 await self._check_for_gap(self._newest_own(listing))
                 # A full disk ends a leadership, and there may be no other member to take over.
-                has_duty = was_leader or (replica.is_disk_full and replica.raft.leader is None)
+                has_duty = was_leader or (replica.availability.is_disk_full and replica.raft.leader is None)
                 if has_duty and self._is_state_sound and self._is_due(listing):
                     await self._prune(await self._back_up(is_final=False))
                 elif (
@@ -270,7 +272,7 @@ class BackupWriter:
                 ):
                     pause_s = min(pause_s, RETRY_S)
                     with suppress(TauraftError):  # a backup has the date of its last entry
-                        replica.propose_system(Tick())
+                        replica.intake.propose_system(Tick())
                 self._check_leader()
                 self._resolve("backup")
             except _FAILURES as error:
@@ -285,7 +287,7 @@ class BackupWriter:
         replica, gaps, has_caught_up = self._replica, self._folder.gaps, False
         if newest is not None and is_ahead(newest, replica.machine):
             with trio.move_on_after(RETRY_S):
-                await confirm_read(replica)
+                await confirm_read(replica.intake)
                 has_caught_up = self._is_state_sound
         gaps.compare(newest, replica.machine, trio.current_time(), has_caught_up=has_caught_up)
         if warning := gaps.warning(replica.machine, trio.current_time()):
@@ -295,14 +297,14 @@ class BackupWriter:
 
     @property
     def _is_state_sound(self) -> bool:
-        return self._replica.condition.may_back_up
+        return self._replica.availability.condition.may_back_up
 
     def _is_due(self, listing: Listing) -> bool:
         """Return whether this member has a change that the storage lacks, or its backup is so old that it may expire."""
         machine, newest = self._replica.machine, self._newest_own(listing)
         if self._standing in (Standing.SUPERSEDED, *_READ_ONLY):
             return False
-        if self._standing is Standing.FOREIGN and self._replica.is_removed:
+        if self._standing is Standing.FOREIGN and self._replica.roster.is_removed:
             return False  # it may have outlived its cluster, whose folder has been emptied for another one
         if not machine.state.has_data:
             # After a crash in the first interval, this backup makes the next cluster raise its tokens and hold off.
@@ -362,7 +364,7 @@ class BackupWriter:
     def _check_leader(self) -> None:
         """On a follower, warn if the leader writes nothing. A leader without ``backup_url`` cannot know that it should."""
         replica, now_s = self._replica, trio.current_time()
-        is_following = self._is_current and not replica.is_leader
+        is_following = self._is_current and not replica.roster.is_leader
         sign = self._folder.view.encoded_sign
         if not is_following or self._leaders_sign is None or sign != self._leaders_sign[0]:
             self._leaders_sign = (sign, now_s) if is_following else None
@@ -396,7 +398,7 @@ class BackupWriter:
                 raise
         if not backup.is_complete(await self._list()):
             raise StorageProblem(f"{self._storage.url} accepted {backup.name}, but does not list it at its full size")
-        _log.info("%s: wrote the backup %s/%s", self._replica.namespace, self._storage.url, backup.name)
+        _log.info("%s: wrote the backup %s/%s", self._replica.roster.namespace, self._storage.url, backup.name)
         return backup
 
     async def _snapshot(self, *, is_final: bool) -> SnapshotReader | MemorySnapshot:
@@ -461,12 +463,12 @@ class BackupWriter:
         now_s, (logged, logged_at_s) = trio.current_time(), self._logged.get(subject, ("", -math.inf))
         if subject not in self._report.problems or (text != logged and now_s - logged_at_s >= LOG_AGAIN_S):
             self._logged[subject] = text, now_s
-            _log.warning("%s: %s", self._replica.namespace, text)
+            _log.warning("%s: %s", self._replica.roster.namespace, text)
         self._report.problems[subject] = text
 
     def _resolve(self, subject: str) -> None:
         if (text := self._report.problems.pop(subject, None)) is not None:
-            _log.info("%s: this problem has ended: %s", self._replica.namespace, text)
+            _log.info("%s: this problem has ended: %s", self._replica.roster.namespace, text)
 
 
 def _pieces(source: BackupSource) -> Iterator[bytes]:

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from tauraft.node.evidence_file import EvidenceFile, SavedDigests, SavedEvidence
-from tauraft.server.replica import Replica
+from tauraft.server.replica import Applying, Availability, Intake, ResultCheck, Roster, StoredLog
 from tauraft.server.state_machine import REVISIONS, Difference, Machine, Receipt, levels
 from tauraft.util.logs import get_logger
 from tauraft.util.names import is_bundled
@@ -25,17 +25,28 @@ _log = get_logger("tauraft.plugins")
 class ReplayCheck:
     """Checks that a replay gives each plugin the same rows as before. Create it before the replica applies any entry."""
 
-    def __init__(self, replica: Replica, file: EvidenceFile) -> None:
-        self._replica, self._machine, self._file = replica, replica.machine, file
-        self._of_all, self._of_third_party, receipts = file.load(replica.log_store)
+    def __init__(
+        self,
+        roster: Roster,
+        availability: Availability,
+        intake: Intake,
+        applying: Applying,
+        results: ResultCheck,
+        log: StoredLog,
+        file: EvidenceFile,
+    ) -> None:
+        self._roster, self._availability, self._intake = roster, availability, intake
+        self._applying, self._results = applying, results
+        self._machine, self._file = roster.machine, file
+        self._of_all, self._of_third_party, receipts = file.load(log.store)
         self._saved_through = max(self._of_all.entry, self._of_third_party.entry, *(one[0] for one in receipts))
         self.wants_skipping = trio.Event()  # set if the node should close the replica, and use ``passing_difference``
         self._has_plugin_run = False
         self._machine.receipts.expect(receipts, self._machine.applied_index)
         self._machine.receipts.on_made = self._save_receipt
-        replica.results.check_saved = self._compare
-        replica.results.forget_saved = self._forget
-        replica.results.saved_at = self._of_all.entry
+        results.check_saved = self._compare
+        results.forget_saved = self._forget
+        results.saved_at = self._of_all.entry
 
     def may_skip(self, difference: Difference) -> bool:
         """Return whether a saved digest could show that ``difference`` has passed."""
@@ -46,7 +57,7 @@ class ReplayCheck:
         try:
             while self._machine.state.level < levels.LOGS_EFFECTS:
                 applied = trio.Event()
-                self._replica.when_applied(self._machine.applied_index + 1, applied.set)
+                self._intake.when_applied(self._machine.applied_index + 1, applied.set)
                 await applied.wait()
                 await trio.sleep(SAVE_EVERY_S)
                 if self._machine.state.revision != self._of_all.revision:
@@ -60,7 +71,7 @@ class ReplayCheck:
     def _compare(self) -> None:
         for saved, compute in (self._of_all, SavedDigests.of_all), (self._of_third_party, SavedDigests.of_third_party):
             if saved.entry == self._machine.applied_index and self._machine.receipts.difference is None:
-                self._replica.applying.run_long(partial(self._judge, saved, compute))
+                self._applying.run_long(partial(self._judge, saved, compute))
 
     def _judge(self, saved: SavedDigests, compute: Callable[[Machine], SavedDigests]) -> None:
         machine = self._machine
@@ -68,7 +79,7 @@ class ReplayCheck:
         if saved.revision:
             has_shifted = saved.revision != machine.state.revision
         else:  # 0.6.0 saved no revision
-            has_shifted = bool(differing) and self._replica.results.has_met_unopened
+            has_shifted = bool(differing) and self._results.has_met_unopened
         if not (differing or has_shifted) or not machine.receipts.third_party:
             return
         suspects = frozenset(name for name in differing if not is_bundled(name))
@@ -83,7 +94,7 @@ class ReplayCheck:
         _log.error(
             "%s: replaying a log of tauraft 0.6.0 gave %s other rows than before, because a third-party handler is "
             "not deterministic or was edited. Check what that handler has written since the last snapshot",
-            self._replica.namespace, ", ".join(differing),
+            self._roster.namespace, ", ".join(differing),
         )  # fmt: skip
         self._forget()
 
@@ -93,7 +104,7 @@ class ReplayCheck:
         # Until third-party code has run, a replay has the same timers, so it cannot run such code either.
         self._has_plugin_run |= bool(plugins)
         # Evidence against this replay may still come from later entries, and must not be overwritten.
-        if index <= self._saved_through or index < self._replica.results.replay_end or not self._has_plugin_run:
+        if index <= self._saved_through or index < self._results.replay_end or not self._has_plugin_run:
             return
         if plugins and self._machine.state.level < levels.LOGS_EFFECTS:  # this entry may have raised the level
             self._of_third_party = SavedDigests.of_third_party(self._machine)
@@ -103,7 +114,7 @@ class ReplayCheck:
     def _save_all(self) -> None:
         machine = self._machine
         is_needed = machine.state.level < levels.LOGS_EFFECTS and machine.receipts.third_party
-        if not is_needed or not self._replica.condition.may_save_digests:
+        if not is_needed or not self._availability.condition.may_save_digests:
             return
         if machine.applied_index >= self._saved_through and machine.applied_index > self._of_all.entry:
             self._of_all = SavedDigests.of_all(machine)

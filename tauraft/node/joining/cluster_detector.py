@@ -31,7 +31,7 @@ from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, P
 from tauraft.limits import SECOND_NS
 from tauraft.node.joining.yielding import Yielding
 from tauraft.protocol.system import Dissolve
-from tauraft.server.replica import Replica, Rival, confirm_read
+from tauraft.server.replica import Availability, Inbox, Intake, Rival, Roster, confirm_read
 from tauraft.transport.transport import PeerUnreachable, Transport
 from tauraft.util.addresses import is_name, split_address
 from tauraft.util.logs import get_logger
@@ -52,7 +52,10 @@ _log = get_logger("tauraft.node")
 class ClusterDetector:
     def __init__(
         self,
-        replica: Replica,
+        roster: Roster,
+        availability: Availability,
+        intake: Intake,
+        inbox: Inbox,
         formation: Formation,
         discoverers: Sequence[Discoverer],
         transport: Transport,
@@ -66,7 +69,9 @@ class ClusterDetector:
         """
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
-        self._replica, self._formation, self._discoverers = replica, formation, discoverers
+        self._roster, self._availability, self._intake = roster, availability, intake
+        self._inbox = inbox
+        self._formation, self._discoverers = formation, discoverers
         self._transport, self._random = transport, random
         self._before = frozenset(one.cluster_id for one in before)
         self._others: dict[str, tuple[str, ...]] = {}  # the addresses of other clusters' members, by peer id
@@ -77,23 +82,23 @@ class ClusterDetector:
         self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
         self._senders_ns: dict[str, int] = RecentMap()  # when each peer that is not a member last sent a Raft message
         self._successors: dict[bytes, int] = {}  # the number of leader changes when each id was announced
-        self._yielding = Yielding(replica)
+        self._yielding = Yielding(roster, availability, intake)
         formation.met_another = self._was_greeted
-        replica.inbox.heard_unknown_member = self._heard_unknown_member
+        inbox.heard_unknown_member = self._heard_unknown_member
 
     async def run(self) -> None:
         if self._yielding.is_derived:
             with trio.move_on_after(FIRST_SEARCH_S):
-                await confirm_read(self._replica)  # of two clusters that start together, the later one finds a leader
+                await confirm_read(self._intake)  # of two clusters that start together, the later one finds a leader
                 await self.look_around()
-            self._yielding.note_search(self._replica.clock_ns())
+            self._yielding.note_search(self._roster.clock.monotonic_ns())
         pause_s = FIRST_PAUSE_S
         while True:
             with trio.move_on_after(pause_s * self._random.uniform(0.75, 1.25)):
                 await self._news.wait()
                 pause_s = FIRST_PAUSE_S
             self._news = trio.Event()
-            began_ns = self._replica.clock_ns()
+            began_ns = self._roster.clock.monotonic_ns()
             await self.look_around()
             self._yielding.note_search(began_ns)
             is_watchful = self._yielding.is_watchful or bool(self._awaited_rivals())
@@ -101,8 +106,8 @@ class ClusterDetector:
 
     def await_successor(self, cluster_id: bytes) -> None:
         """Leave this cluster for ``cluster_id`` on meeting it, provided that this one has had no leader since this call."""
-        if self._replica.raft.leader is None:
-            self._successors[cluster_id] = self._replica.leader_changes
+        if self._roster.raft.leader is None:
+            self._successors[cluster_id] = self._roster.leader_changes
             self._news.set()
 
     async def look_around(self, *, asks_members: bool = False) -> None:
@@ -145,27 +150,27 @@ class ClusterDetector:
                     peers[found.peer_id] = found.addresses
                 else:
                     nameless += found.addresses
-        replica, ours = self._replica, {self._replica.peer_id}
+        ours = {self._roster.peer_id}
         for peer_id, sent_ns in self._senders_ns.items():
-            if replica.clock_ns() - sent_ns < SENDER_KEPT_NS and peer_id not in self._members():
+            if self._roster.clock.monotonic_ns() - sent_ns < SENDER_KEPT_NS and peer_id not in self._members():
                 peers.setdefault(peer_id, self._transport.known_addresses(peer_id))
-        if replica.raft.leader is not None:
+        if self._roster.raft.leader is not None:
             if asks_members:
-                peers = {peer_id: replica.addresses_of(peer_id) for peer_id in self._members()} | peers
+                peers = {peer_id: self._roster.addresses_of(peer_id) for peer_id in self._members()} | peers
             else:
                 ours |= self._members() - self._others.keys()
             self.unknown_members.clear()
             self._unknown_members.clear()
         else:  # contact the members too, because they may have left this cluster
             peers |= {peer_id: self._transport.known_addresses(peer_id) for peer_id in self._unknown_members}
-            peers |= {peer_id: replica.addresses_of(peer_id) for peer_id in self._members()}
+            peers |= {peer_id: self._roster.addresses_of(peer_id) for peer_id in self._members()}
         places: list[str] = []
         for address in nameless:
             try:
                 places += await self._transport.resolve(address) if is_name(address) else (address,)
             except PeerUnreachable:
                 pass  # formation has already reported the unknown name
-        known = {split_address(address)[0] for peer_id in ours for address in replica.addresses_of(peer_id)}
+        known = {split_address(address)[0] for peer_id in ours for address in self._roster.addresses_of(peer_id)}
         return (
             {peer_id: addresses for peer_id, addresses in peers.items() if peer_id not in ours},
             [place for place in dict.fromkeys(places) if place not in known and self._owners.get(place) not in ours],
@@ -173,19 +178,19 @@ class ClusterDetector:
 
     def _awaited_rivals(self) -> list[Rival]:
         """Return the rivals whose silence may open this replica's gate."""
-        return self._replica.rivals.known() if self._replica.gate.reason else []
+        return self._roster.rivals.known() if self._availability.gate.reason else []
 
     def _members(self) -> set[str]:
-        return {member.peer_id for member in self._replica.raft.membership.all_members()}
+        return {member.peer_id for member in self._roster.raft.membership.all_members()}
 
     def _heard_unknown_member(self, peer_id: str) -> None:
         if self._yielding.is_derived:
-            now_ns, before_ns = self._replica.clock_ns(), self._senders_ns.get(peer_id)
+            now_ns, before_ns = self._roster.clock.monotonic_ns(), self._senders_ns.get(peer_id)
             self._senders_ns[peer_id] = now_ns
             if before_ns is None or now_ns - before_ns >= SENDER_KEPT_NS:
                 self._news.set()
         if (
-            self._replica.raft.leader is None
+            self._roster.raft.leader is None
             and peer_id not in self._unknown_members
             and len(self._unknown_members) < MOST_OTHERS
         ):
@@ -200,12 +205,14 @@ class ClusterDetector:
         The claim need not be verified. The transport drops Raft messages from any peer without a member key, even if
         the peer is on the list (SAFETY 43).
         """
-        replica = self._replica
-        if replica.raft.leader is None and (report.cluster_id, report.state) == (replica.cluster_id, State.MEMBER):
+        if self._roster.raft.leader is None and (report.cluster_id, report.state) == (
+            self._roster.cluster_id,
+            State.MEMBER,
+        ):
             self.unknown_members[report.peer_id] = report.addresses
             if report.leader is not None:
                 self.unknown_members[report.leader.peer_id] = report.leader.addresses
-            replica.introduce(self.unknown_members)
+            self._inbox.member_filter.introduce(self.unknown_members)
 
     def _was_greeted(self, report: PeerReport) -> None:
         if report.peer_id not in self._others:
@@ -213,18 +220,22 @@ class ClusterDetector:
         self._heard(report)
 
     def _heard(self, report: PeerReport) -> None:
-        replica = self._replica
         for gone in report.dissolved:
-            if gone.cluster_id == replica.cluster_id and report.peer_id in self._members():
+            if gone.cluster_id == self._roster.cluster_id and report.peer_id in self._members():
                 self.told = replace(gone, contacts=((report.peer_id, report.addresses), *gone.contacts))
                 self.was_told.set()
                 return
         other = report.cluster_id
-        if other is not None and self._successors.get(other) == replica.leader_changes:
+        if other is not None and self._successors.get(other) == self._roster.leader_changes:
             self.told = Dissolved(UNNAMED, other, True, ((report.peer_id, report.addresses),))
             self.was_told.set()
             return
-        if other is None or other == replica.cluster_id or other in self._before or report.state is not State.MEMBER:
+        if (
+            other is None
+            or other == self._roster.cluster_id
+            or other in self._before
+            or report.state is not State.MEMBER
+        ):
             self._others.pop(report.peer_id, None)
             return
         contacts = [(report.peer_id, report.addresses)]
@@ -233,19 +244,21 @@ class ClusterDetector:
         for peer_id, addresses in contacts:
             if peer_id in self._others or len(self._others) < MOST_OTHERS:
                 self._others[peer_id] = addresses
-        replica.rivals.is_at(other, tuple(contacts))
+        self._roster.rivals.is_at(other, tuple(contacts))
         if report.is_pristine is None:
             return  # the peer may be the remnant of a cluster that has no quorum
-        match meet(Side(replica.cluster_id, replica.machine.state.is_pristine), Side(other, report.is_pristine)):
+        match meet(
+            Side(self._roster.cluster_id, self._roster.machine.state.is_pristine), Side(other, report.is_pristine)
+        ):
             case Outcome.DISSOLVE:
                 try:
-                    replica.propose_system(Dissolve(other, tuple(contacts)))
+                    self._intake.propose_system(Dissolve(other, tuple(contacts)))
                 except TauraftError as error:  # there is no leader now; the next contact proposes it again
-                    _log.debug("%s could not propose to dissolve its cluster yet: %s", replica.namespace, error)
+                    _log.debug("%s could not propose to dissolve its cluster yet: %s", self._roster.namespace, error)
             case Outcome.SPLIT:
-                text = replica.rivals.note(other, tuple(contacts))
+                text = self._roster.rivals.note(other, tuple(contacts))
                 if text:
-                    _log.warning("%s: %s", replica.namespace, text)
+                    _log.warning("%s: %s", self._roster.namespace, text)
                 self._yielding.note_answer(other)
             case Outcome.STAY:
                 pass  # the other cluster has just heard of this one, and will dissolve itself

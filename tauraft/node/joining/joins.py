@@ -22,7 +22,9 @@ from tauraft.node.joining import join_tokens
 from tauraft.server.administration.administration import Administration
 from tauraft.server.administration.members.membership import IdentityInUse
 from tauraft.server.replica import (
-    Replica,
+    Availability,
+    Intake,
+    Roster,
     confirm_read,
 )
 from tauraft.server.state_machine import levels
@@ -44,31 +46,32 @@ class Joins:
 
     def __init__(
         self,
-        replica: Replica,
+        roster: Roster,
+        availability: Availability,
+        intake: Intake,
         administration: Administration,
         genesis: Genesis,
         transport: Transport,
         node: NamespaceHost,
         records: Records,
     ) -> None:
-        self._replica, self._administration, self._records = replica, administration, records
+        self._roster, self._availability, self._intake = roster, availability, intake
+        self._administration, self._records = administration, records
         self._genesis, self._transport, self._node = genesis, transport, node
 
     def leader(self) -> KnownPeer | None:
-        leader = self._replica.leader
+        leader = self._roster.leader
         return None if leader is None else KnownPeer(leader.peer_id, leader.addresses)
 
     async def is_pristine(self) -> bool | None:
-        replica = self._replica
         with trio.move_on_after(CONFIRM_S):
-            await confirm_read(replica)
-            if replica.machine.state.ending is None and replica.missing_plugin is None:
-                return replica.machine.state.is_pristine
+            await confirm_read(self._intake)
+            if self._roster.machine.state.ending is None and self._availability.missing_plugin is None:
+                return self._roster.machine.state.is_pristine
         return None
 
     async def join(self, request: JoinRequest) -> JoinAccepted | JoinRefused | NotLeader:
-        replica = self._replica
-        if not replica.is_leader:
+        if not self._roster.is_leader:
             return NotLeader(self.leader())
         self._transport.learn(request.peer_id, request.addresses)
         member = RaftMember(request.peer_id, request.incarnation)
@@ -82,15 +85,17 @@ class Joins:
         except TauraftError as error:
             _log.info("%s could not be added to the cluster yet, and will retry: %s", request.peer_id, error)
             return NotLeader(None)
-        membership = replica.machine.membership
+        membership = self._roster.machine.membership
         members = tuple(
-            MemberAddresses(one.peer_id, one.incarnation, replica.addresses_of(one.peer_id), one in membership.voters)
+            MemberAddresses(
+                one.peer_id, one.incarnation, self._roster.addresses_of(one.peer_id), one in membership.voters
+            )
             for one in sorted(membership.all_members())
         )
         keys = tuple(key.secret for key in self._node.keys) if request.token else ()
         # A recovered member may be replaced before it could claim the backup folder (SAFETY 85).
         predecessors = (
-            self._records.load_predecessors() if replica.machine.state.level >= levels.NAMES_PREDECESSORS else ()
+            self._records.load_predecessors() if self._roster.machine.state.level >= levels.NAMES_PREDECESSORS else ()
         )
         return JoinAccepted(self._genesis, members, keys, predecessors)
 

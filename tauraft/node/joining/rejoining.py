@@ -12,7 +12,7 @@ from tauraft.formation import Formation, KnownPeer
 from tauraft.node.joining.cluster_detector import ClusterDetector
 from tauraft.node.shutdown import ShutdownSequence
 from tauraft.server.administration.administration import Administration
-from tauraft.server.replica import Replica, confirm_read
+from tauraft.server.replica import Inbox, Intake, Roster, confirm_read
 
 if TYPE_CHECKING:
     from tauraft.node.host_interface import NamespaceHost
@@ -26,13 +26,16 @@ class Rejoiner:
     def __init__(
         self,
         node: NamespaceHost,
-        replica: Replica,
+        roster: Roster,
+        intake: Intake,
+        inbox: Inbox,
         formation: Formation,
         detector: ClusterDetector,
         discoverers: Sequence[Discoverer],
         shutdown: ShutdownSequence,
     ) -> None:
-        self._node, self._replica, self._formation = node, replica, formation
+        self._roster, self._intake, self._inbox = roster, intake, inbox
+        self._node, self._formation = node, formation
         self._detector, self._discoverers, self._shutdown = detector, discoverers, shutdown
 
     async def when_used_again(self, administration: Administration) -> None:
@@ -56,19 +59,18 @@ class Rejoiner:
         leader and its request is accepted. Merely hearing from a leader is not enough: the leader may be about to
         commit a removal that was proposed before the restart.
         """
-        replica = self._replica
-        pause_s = 2 * replica.timing.election_s
+        pause_s = 2 * self._roster.timing.election_s
         while True:
             with trio.move_on_after(pause_s):
-                await replica.has_heard_leader.wait()
-                await confirm_read(replica)
+                await self._roster.has_heard_leader.wait()
+                await confirm_read(self._intake)
                 applied = trio.Event()
-                replica.when_applied(replica.raft.last_index, applied.set)
+                self._intake.when_applied(self._roster.raft.last_index, applied.set)
                 await applied.wait()
-                if replica.me in replica.raft.membership.all_members():
+                if self._roster.me in self._roster.raft.membership.all_members():
                     return
                 await trio.sleep_forever()
-            had_leader = replica.raft.leader is not None
+            had_leader = self._roster.raft.leader is not None
             if await self._ask_to_join() and had_leader:
                 return  # the leader has confirmed the membership, although this replica is still behind
             pause_s = min(pause_s * 1.5, 10.0)
@@ -78,20 +80,18 @@ class Rejoiner:
 
         The member keeps its data. It cannot be sure that it was removed, and the cluster may need its vote.
         """
-        replica = self._replica
         while True:
-            while replica.raft.leader is not None:
-                await replica.leader_lost.wait()
-            await trio.sleep(REJOIN_ELECTIONS * replica.timing.election_s)
-            if replica.raft.leader is None and not self._shutdown.has_left and not self._shutdown.is_leaving:
+            while self._roster.raft.leader is not None:
+                await self._roster.leader_lost.wait()
+            await trio.sleep(REJOIN_ELECTIONS * self._roster.timing.election_s)
+            if self._roster.raft.leader is None and not self._shutdown.has_left and not self._shutdown.is_leaving:
                 await self._ask_to_join()
 
     async def _ask_to_join(self) -> bool:
         """Ask the known peers once to admit this member, and return whether it was admitted."""
-        replica = self._replica
         known = {
             peer_id: KnownPeer(peer_id, row.addresses)
-            for peer_id, row in sorted(replica.machine.system.replicas.items())
+            for peer_id, row in sorted(self._roster.machine.system.replicas.items())
         }
         known |= {
             peer_id: KnownPeer(peer_id, addresses) for peer_id, addresses in self._detector.unknown_members.items()
@@ -100,10 +100,10 @@ class Rejoiner:
             for found in discoverer.look():
                 if found.peer_id is not None:
                     known[found.peer_id] = KnownPeer(found.peer_id, found.addresses)
-        known.pop(replica.peer_id, None)
+        known.pop(self._roster.peer_id, None)
         members = await self._formation.ask_again(list(known.values()))
         if self._node.copy_check is not None:
-            own = [address for one in members if one.peer_id == replica.peer_id for address in one.addresses]
+            own = [address for one in members if one.peer_id == self._roster.peer_id for address in one.addresses]
             await self._node.copy_check.listed_at(own)
-        replica.introduce(member.peer_id for member in members)
+        self._inbox.member_filter.introduce(member.peer_id for member in members)
         return bool(members)

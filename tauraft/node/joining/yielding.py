@@ -14,7 +14,7 @@ from tauraft.errors import TauraftError
 from tauraft.formation import began_ns, is_derived, is_older_relative
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import ProlongHoldOff
-from tauraft.server.replica import Replica, Rival
+from tauraft.server.replica import Availability, Intake, Rival, Roster
 from tauraft.server.state_machine import levels
 
 # After this long without a rival, the cluster is production, and a forgotten host that is switched on must not stop it.
@@ -25,15 +25,16 @@ SILENCE_S: Final = 15  # a rival that has not answered for this long counts as s
 class Yielding:
     """Create this before the replica runs. It does nothing unless the cluster's id is a derived one."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self.is_derived = replica, is_derived(replica.cluster_id)
+    def __init__(self, roster: Roster, availability: Availability, intake: Intake) -> None:
+        self._roster, self._availability, self._intake = roster, availability, intake
+        self.is_derived = is_derived(roster.cluster_id)
         self._answered_ns: dict[bytes, int] = {}  # when each rival to which this member has yielded last answered
         self._answering: set[bytes] = set()
         self._hold_off_ns = 0  # the longest that this member has seen, which may be the operator's choice
-        is_alone = self.is_derived and replica.raft.membership.voters == {replica.me}
-        self._is_first_search = is_alone and not _has_run(replica)  # of the cluster's life
+        is_alone = self.is_derived and roster.raft.membership.voters == {roster.me}
+        self._is_first_search = is_alone and not _has_run(roster)  # of the cluster's life
         if is_alone:
-            replica.gate.add(self._why_searching)
+            availability.gate.add(self._why_searching)
 
     @property
     def is_watchful(self) -> bool:
@@ -42,57 +43,62 @@ class Yielding:
 
     def rivals(self) -> list[Rival]:
         """Return the rivals to which this member yields now. The replica forgets those that `tauraft heal` dissolves."""
-        return [rival for rival in self._replica.rivals.known() if rival.cluster_id in self._answering]
+        return [rival for rival in self._roster.rivals.known() if rival.cluster_id in self._answering]
 
     def note_answer(self, rival: bytes) -> None:
         """Yield to a cluster with data that has just shown that it has a leader, if the rule requires that."""
-        replica = self._replica
         if not self._must_yield(rival):
             return
-        self._answered_ns[rival] = replica.clock_ns()
+        self._answered_ns[rival] = self._roster.clock.monotonic_ns()
         self._answering.add(rival)
-        replica.gate.add(self._why_yielding)
-        if replica.machine.state.level >= levels.PROLONGS_HOLD_OFF:
-            self._hold_off_ns = max(self._hold_off_ns, replica.machine.hold_off.needed_ns())
+        self._availability.gate.add(self._why_yielding)
+        if self._roster.machine.state.level >= levels.PROLONGS_HOLD_OFF:
+            self._hold_off_ns = max(self._hold_off_ns, self._roster.machine.hold_off.needed_ns())
             with suppress(TauraftError):  # there is no leader now, and the next answer proposes it again
-                replica.propose_system(ProlongHoldOff(self._hold_off_ns))
+                self._intake.propose_system(ProlongHoldOff(self._hold_off_ns))
 
     def note_search(self, search_began_ns: int) -> None:
         """Stop yielding to the rivals that had long been silent when a search began, and have not answered it."""
         since_ns = search_began_ns - SILENCE_S * SECOND_NS
         self._answering = {rival for rival in self._answering if self._answered_ns[rival] > since_ns}
         self._is_first_search = False
-        self._replica.gate.remove(self._why_searching)
+        self._availability.gate.remove(self._why_searching)
         if not self._answering:
-            self._replica.gate.remove(self._why_yielding)
+            self._availability.gate.remove(self._why_yielding)
 
     def _must_yield(self, rival: bytes) -> bool:
-        replica = self._replica
         if self._is_first_search:
             return True
-        if rival in self._answered_ns and replica.clock_ns() - self._answered_ns[rival] < SETTLED_AFTER_NS:
+        if (
+            rival in self._answered_ns
+            and self._roster.clock.monotonic_ns() - self._answered_ns[rival] < SETTLED_AFTER_NS
+        ):
             return True
-        if self._is_young and is_older_relative(rival, replica.cluster_id):
+        if self._is_young and is_older_relative(rival, self._roster.cluster_id):
             return True
         # A member that still replays its log may see a hold-off that ended long ago.
-        return replica.is_leader and replica.machine.applied_term == replica.raft.term and self._is_in_first_hold_off
+        return (
+            self._roster.is_leader
+            and self._roster.machine.applied_term == self._roster.raft.term
+            and self._is_in_first_hold_off
+        )
 
     @property
     def _is_young(self) -> bool:
-        return self._replica.clock.wall_ns() - began_ns(self._replica.cluster_id) < SETTLED_AFTER_NS
+        return self._roster.clock.wall_ns() - began_ns(self._roster.cluster_id) < SETTLED_AFTER_NS
 
     @property
     def _is_in_first_hold_off(self) -> bool:
         """Whether the cluster has yet to grant a hold. The hold-off of a cluster that `tauraft heal` has kept does not count."""
-        machine = self._replica.machine
+        machine = self._roster.machine
         decision = machine.system.decisions.get(0)
-        is_kept = decision is not None and decision.cluster_id == self._replica.cluster_id
+        is_kept = decision is not None and decision.cluster_id == self._roster.cluster_id
         return self.is_derived and machine.hold_off.ends_ns is not None and not is_kept
 
     def _why_searching(self) -> str:
         # The pause could end sessions, so it is limited to a cluster that has granted nothing yet, or has no sessions.
         # Below level 8, no prolonged hold-off shows that the cluster was yielding before it restarted.
-        machine = self._replica.machine
+        machine = self._roster.machine
         may_have_yielded = machine.state.level < levels.PROLONGS_HOLD_OFF and self._is_young and not machine.sessions
         if not (self._is_first_search or self._is_in_first_hold_off or may_have_yielded):
             return ""
@@ -102,7 +108,7 @@ class Yielding:
         if not (rivals := self.rivals()):
             return ""
         return (
-            f"this cluster ({self._replica.cluster_id.hex()}) was restored or recovered, but another cluster of this name "
+            f"this cluster ({self._roster.cluster_id.hex()}) was restored or recovered, but another cluster of this name "
             f"({', '.join(rival.cluster_id.hex() for rival in rivals)}) is running, and could grant the same locks. "
             "Keep one of them with `tauraft heal --keep ID`, or stop the nodes of all others and run `tauraft set-aside` "
             f"on each. This cluster serves {SILENCE_S} s after the last of the others has stopped. Restore a backup on one "
@@ -110,7 +116,7 @@ class Yielding:
         )
 
 
-def _has_run(replica: Replica) -> bool:
+def _has_run(roster: Roster) -> bool:
     """Return whether a member that has just been opened has run on this disk before."""
-    has_announced = replica.machine.system.announcement_of(replica.peer_id, replica.me.incarnation) is not None
-    return has_announced or replica.raft.last_index > replica.applied_index
+    has_announced = roster.machine.system.announcement_of(roster.peer_id, roster.me.incarnation) is not None
+    return has_announced or roster.raft.last_index > roster.machine.applied_index

@@ -291,7 +291,7 @@ class _Leadership:
     def leader_changed(self, leader: Any) -> None:
         replica = self._replica
         term = replica.raft.term
-        self._calls.leadership_changed(replica.namespace, None if leader is None else leader.peer_id, term)
+        self._calls.leadership_changed(replica.roster.namespace, None if leader is None else leader.peer_id, term)
 
 
 def samples(host: NamespaceHost, only: str | None = None) -> list[Sample]:

@@ -52,16 +52,39 @@ class Administration:
 
     def __init__(self, replica: Replica, services: NodeServices = ALONE) -> None:
         self._replica, self._services = replica, services
-        self.backups = Backups(replica, services)
-        reservations = self._reservations = Reservations(replica.clock_ns)
-        survey = Survey(replica, services)
-        self.copying = Copying(replica, services, survey)
-        self.stopping = Stopping(replica, services, reservations, self.copying.is_needed)
-        membership = MembershipChanges(replica, services, reservations)
+        self.backups = Backups(
+            replica.roster,
+            replica.availability,
+            replica.intake,
+            replica.log,
+            replica.snapshots,
+            replica.compaction,
+            services,
+        )
+        reservations = self._reservations = Reservations(replica.clock.monotonic_ns)
+        survey = Survey(
+            replica.roster, replica.availability, replica.health, replica.applying, replica.recorder, services
+        )
+        self.copying = Copying(replica.roster, replica.intake, replica.recorder, services, survey)
+        self.stopping = Stopping(
+            replica.roster,
+            replica.availability,
+            replica.intake,
+            replica.health,
+            services,
+            reservations,
+            self.copying.is_needed,
+        )
+        membership = MembershipChanges(
+            replica.roster, replica.intake, replica.leading, replica.health, replica.maintenance, services, reservations
+        )
         self.add = membership.add
         self.asked_to_leave = trio.Event()  # set after each attempt of this member to leave; its waiter replaces it
-        healing, examination = Healing(replica, services), Examination(replica, services, reservations)
-        recovery = Recovery(replica, services)
+        healing, examination = (
+            Healing(replica.roster, replica.intake, replica.leading, services),
+            Examination(replica, services, reservations),
+        )
+        recovery = Recovery(replica.roster, services)
         self._handlers: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
             "status": self._status,
             "members": self._members,
@@ -73,7 +96,7 @@ class Administration:
             "can_stop": self.stopping.can_stop,
             "judge_stop": self.stopping.judge,
             "stop_reservation": self.stopping.reservation,
-            "abandon_upgrade": partial(upgrades.abandon, replica),
+            "abandon_upgrade": partial(upgrades.abandon, replica.roster, replica.intake, replica.maintenance.upgrades),
             "resume_plugin": self._resume_plugin,
             "retire_plugin": self._retire_plugin,
             "revoke_token": self._revoke_token,
@@ -81,7 +104,9 @@ class Administration:
             "quota": self._quota,
             "set_quota": self._set_quota,
             "evict_history": self._evict_history,
-            "sql": Queries(replica, services, survey).answer,
+            "sql": Queries(
+                replica.machine, replica.intake, replica.maintenance.upgrades, replica.recorder, services, survey
+            ).answer,
             "history_reach": survey.report,
             "history_read": self.copying.read,
             "tables": self._tables,
@@ -103,7 +128,7 @@ class Administration:
         async with trio.open_nursery() as tasks:
             tasks.start_soon(self.backups.run)
             tasks.start_soon(self.copying.run)
-            tasks.start_soon(RemovalWatch(self._replica, self._services).run)
+            tasks.start_soon(RemovalWatch(self._replica.roster, self._services).run)
 
     def close(self) -> None:
         self.backups.close()
@@ -118,11 +143,15 @@ class Administration:
         for name in ("peer_id", "to"):
             if isinstance(arguments.get(name), str):
                 arguments = {**arguments, name: meant_peer_id(arguments[name])}
-        if method == "remove_server" and arguments.get("is_leaving") and arguments["peer_id"] == self._replica.peer_id:
+        if (
+            method == "remove_server"
+            and arguments.get("is_leaving")
+            and arguments["peer_id"] == self._replica.roster.peer_id
+        ):
             try:
                 if not self._has_nothing_to_leave():
                     await self._route(method, arguments)
-                    self._replica.handed_over_at = self._replica.raft.last_index
+                    self._replica.roster.handed_over_at = self._replica.raft.last_index
                 return None
             finally:  # a request that fails may still take effect
                 self.asked_to_leave.set()
@@ -131,8 +160,8 @@ class Administration:
     async def _route(self, method: str, arguments: dict[str, Any]) -> Any:
         """Handle a request here, or forward it if it is for the leader."""
         rule = administration_rule(method)
-        if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._services.forward is not None:
-            leader = self._replica.leader
+        if rule.runs_on is RunsOn.LEADER and not self._replica.roster.is_leader and self._services.forward is not None:
+            leader = self._replica.roster.leader
             if leader is None:
                 raise NoLeader(f"no leader is known, so {method} could not be sent to it; nothing was done")
             if FORWARDED not in arguments:
@@ -145,23 +174,23 @@ class Administration:
         A replica that has just started has an outdated member list, so it must first have heard from a leader.
         """
         replica, raft = self._replica, self._replica.raft
-        return raft.leader is None and replica.has_heard_leader.is_set() and replica.is_removed
+        return raft.leader is None and replica.roster.has_heard_leader.is_set() and replica.roster.is_removed
 
     async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
         """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
         replica = self._replica
         assert self._services.forward is not None
         for name in ("peer_id", "to"):  # the checks below compare full peer ids
-            if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
+            if isinstance(arguments.get(name), str) and (member := member_named(replica.roster, arguments[name])):
                 arguments = {**arguments, name: member.peer_id}
         ask = partial(self._services.forward, leader, method, arguments)
         # A leaving member has little time, and repeats its request by itself.
-        answer = await (ask_while_leading(replica, leader, ask) if arguments.get("is_leaving") else ask())
+        answer = await (ask_while_leading(replica.roster, leader, ask) if arguments.get("is_leaving") else ask())
         if method == "transfer_leadership":
-            await await_successor(replica, leader.peer_id, arguments.get("to"))
-        elif (method, arguments.get("peer_id")) != ("remove_server", replica.peer_id):
-            with trio.move_on_after(replica.timing.election_s):
-                await confirm_read(replica)
+            await await_successor(replica.roster, leader.peer_id, arguments.get("to"))
+        elif (method, arguments.get("peer_id")) != ("remove_server", replica.roster.peer_id):
+            with trio.move_on_after(replica.roster.timing.election_s):
+                await confirm_read(replica.intake)
         return answer
 
     async def _status(self, arguments: dict[str, Any]) -> Any:
@@ -185,7 +214,7 @@ class Administration:
 
         async def ask(member: dict[str, Any]) -> None:
             about = {"peer_id": member["peer_id"], "host": member["host"], "keys": [], "problem": ""}
-            if member["peer_id"] == self._replica.peer_id:
+            if member["peer_id"] == self._replica.roster.peer_id:
                 about["keys"] = list(self._services.key_names())
             elif FORWARDED in arguments or forward is None:
                 return
@@ -217,10 +246,10 @@ class Administration:
         """
         wanted = arguments["table"]
         machine = self._replica.machine
-        if self._replica.leader is not None and machine.system.passes:
+        if self._replica.roster.leader is not None and machine.system.passes:
             known = self._replica.recorder.shapes().items()
             owners = [name.partition("/")[0] for name, shape in known if shape.view == wanted]
-            await wait_for_timers(self._replica, owners, SQL_TIMEOUT_S)
+            await wait_for_timers(self._replica.machine, self._replica.intake, owners, SQL_TIMEOUT_S)
         machine.must_have_rows()
         machine.runner.wake_all()
         options = {name: arguments[name] for name in CALLS["browse"].takes if name != "table"}
@@ -243,20 +272,20 @@ class Administration:
 
         Raises ``Unavailable`` or a subclass if the use cannot be committed.
         """
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         tokens = self._replica.machine.system.tokens
-        self._replica.propose_system(UseToken(number, expires_s, peer_id, uses, may_vote))
+        self._replica.intake.propose_system(UseToken(number, expires_s, peer_id, uses, may_vote))
 
         def is_decided() -> bool:
             row = tokens.get(number)
             return row is not None and (peer_id in row.peer_ids or row.is_revoked or len(row.peer_ids) >= uses)
 
-        await wait_or_raise(self._replica, is_decided, 5.0, "the use of the join token is not committed yet")
+        await wait_or_raise(self._replica.intake, is_decided, 5.0, "the use of the join token is not committed yet")
         row = tokens.get(number)
         return row is not None and peer_id in row.peer_ids and not row.is_revoked
 
     async def _revoke_api_token(self, arguments: dict[str, Any]) -> Any:
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         if (level := self._replica.machine.state.level) < levels.REVOKES_TOKENS:
             raise InvalidCommand(
                 f"revoking an API token needs cluster level {levels.REVOKES_TOKENS}, but this cluster is at level "
@@ -266,21 +295,23 @@ class Administration:
         await self._revoke_token({"number": arguments["token_id"], "expires_s": KEPT_FOR_GOOD_S})
 
     async def _revoke_token(self, arguments: dict[str, Any]) -> Any:
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         number, expires_s = str(arguments["number"]), int(arguments["expires_s"])
-        self._replica.propose_system(UseToken(number, expires_s))
+        self._replica.intake.propose_system(UseToken(number, expires_s))
 
         def is_revoked() -> bool:
             row = self._replica.machine.system.tokens.get(number)
             return row is not None and row.is_revoked
 
-        await wait_or_raise(self._replica, is_revoked, 10.0, "the revocation was proposed, and is not committed yet")
+        await wait_or_raise(
+            self._replica.intake, is_revoked, 10.0, "the revocation was proposed, and is not committed yet"
+        )
 
     async def _quota(self, arguments: dict[str, Any]) -> Any:
-        return quota.usage(self._replica)
+        return quota.usage(self._replica.machine, self._replica.maintenance.quota_keeper)
 
     async def _set_quota(self, arguments: dict[str, Any]) -> Any:
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         machine = self._replica.machine
         if machine.state.level < levels.HAS_QUOTA:
             why = report.held_back(self._replica) or "try again shortly"
@@ -289,8 +320,11 @@ class Administration:
                 f"no quota was set, because a quota needs cluster level {levels.HAS_QUOTA}, which the cluster has not "
                 f"reached yet: {why}",
             )
-        command, before = quota.command_for(self._replica, arguments.get("size", "")), machine.system.quota
-        self._replica.propose_system(command)
+        command, before = (
+            quota.command_for(self._replica.maintenance.quota_keeper, arguments.get("size", "")),
+            machine.system.quota,
+        )
+        self._replica.intake.propose_system(command)
 
         def is_set() -> bool:
             row = machine.system.quota
@@ -298,12 +332,12 @@ class Administration:
                 return False
             return row.is_automatic or row.size_bytes == command.size_bytes
 
-        await wait_or_raise(self._replica, is_set, 10.0, "the new quota was proposed, and is not committed yet")
-        return quota.usage(self._replica)
+        await wait_or_raise(self._replica.intake, is_set, 10.0, "the new quota was proposed, and is not committed yet")
+        return quota.usage(self._replica.machine, self._replica.maintenance.quota_keeper)
 
     async def _evict_history(self, arguments: dict[str, Any]) -> Any:
         """Evict one batch of history, and return whether there may be more."""
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         machine = self._replica.machine
         if machine.state.level < levels.EVICTS_HISTORY:
             raise Refused(
@@ -313,24 +347,26 @@ class Administration:
         if not planned:
             return False
         for command in planned:
-            self._replica.propose_system(EvictHistory(command.fsm_name, 0, 0))
+            self._replica.intake.propose_system(EvictHistory(command.fsm_name, 0, 0))
 
         def is_evicted() -> bool:
             return machine.counts.evicted_records > before or not machine.plan_evictions(1, 0)
 
-        await wait_or_raise(self._replica, is_evicted, 10.0, "the eviction was proposed, and is not committed yet")
+        await wait_or_raise(
+            self._replica.intake, is_evicted, 10.0, "the eviction was proposed, and is not committed yet"
+        )
         return True
 
     async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
         """Resume a plugin, and return its previous status: "suspended", "retired" or "running"."""
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         name, system = arguments["name"], self._replica.machine.system
         if name not in system.manifest and name not in system.retired:
             raise Refused("no-such-plugin", f"no plugin {name!r} is active on this cluster; nothing was done")
         was = "retired" if name in system.retired else "suspended" if system.manifest[name].suspended else "running"
         retries_timers = was == "running" and is_editable(name, self._replica.machine.state.level)
         revision = self._replica.machine.state.revision
-        self._replica.propose_system(RetryTimers(name) if retries_timers else Resume(name))
+        self._replica.intake.propose_system(RetryTimers(name) if retries_timers else Resume(name))
 
         def runs() -> bool:
             row = system.manifest.get(name)
@@ -339,12 +375,12 @@ class Administration:
             return row.resumed_at > revision if retries_timers else not row.suspended
 
         await wait_or_raise(
-            self._replica,
+            self._replica.intake,
             runs,
             10.0,
             f"the request to resume {name} is not committed yet",
         )
-        await upgrades.repeat(self._replica, name)
+        await upgrades.repeat(self._replica.machine, self._replica.intake, self._replica.maintenance.upgrades, name)
         return was
 
     async def _retire_plugin(self, arguments: dict[str, Any]) -> Any:
@@ -356,16 +392,16 @@ class Administration:
         that are still writing one, and ``away`` lists those that did not answer. The caller repeats the request with
         that ``index`` until ``writing`` is 0.
         """
-        must_lead(self._replica)
+        must_lead(self._replica.roster)
         if arguments["name"] not in self._replica.machine.system.retired:
             await self._retire(arguments["name"])
-        index = arguments.get("index", self._replica.applied_index)
+        index = arguments.get("index", self._replica.machine.applied_index)
         found: dict[str, Any] = {"index": index, "writing": 0, "away": []}
 
         async def ask(member: dict[str, Any]) -> None:
             try:
                 with trio.fail_after(ANSWER_TIMEOUT_S):
-                    if member["peer_id"] == self._replica.peer_id:
+                    if member["peer_id"] == self._replica.roster.peer_id:
                         told = await self.backups.snapshot({"index": index})
                     elif self._services.forward is None:
                         return
@@ -398,13 +434,19 @@ class Administration:
                 "is-read",
                 f"{', '.join(readers)} reads the tables of {name}, and must be retired first; nothing was done",
             )
-        self._replica.propose_system(Retire(name))
+        self._replica.intake.propose_system(Retire(name))
         await wait_or_raise(
-            self._replica,
+            self._replica.intake,
             lambda: name in machine.system.retired,
             10.0,
             f"the request to retire {name} is not committed yet",
         )
 
     async def _transfer_leadership(self, arguments: dict[str, Any]) -> Any:
-        await transfer_leadership(self._replica, arguments.get("to"))
+        await transfer_leadership(
+            self._replica.roster,
+            self._replica.intake,
+            self._replica.health,
+            self._replica.maintenance,
+            arguments.get("to"),
+        )

@@ -24,7 +24,16 @@ from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.protocol import FORWARDED
 from tauraft.records import dataclass
 from tauraft.server.administration.node_services import NodeServices
-from tauraft.server.replica import LeaderInfo, Replica, confirm_read
+from tauraft.server.replica import (
+    Availability,
+    Compaction,
+    Intake,
+    LeaderInfo,
+    Roster,
+    SnapshotMover,
+    StoredLog,
+    confirm_read,
+)
 from tauraft.server.state_machine import read_header
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.memory_snapshot import MemorySnapshot
@@ -49,8 +58,19 @@ class _OpenBackup:
 
 
 class Backups:
-    def __init__(self, replica: Replica, services: NodeServices) -> None:
-        self._replica, self._run, self._services = replica, replica.snapshots.run_in_worker, services
+    def __init__(
+        self,
+        roster: Roster,
+        availability: Availability,
+        intake: Intake,
+        log: StoredLog,
+        snapshots: SnapshotMover,
+        compaction: Compaction,
+        services: NodeServices,
+    ) -> None:
+        self._roster, self._availability, self._intake = roster, availability, intake
+        self._log, self._compaction = log, compaction
+        self._run, self._services = snapshots.run_in_worker, services
         self._open: dict[bytes, _OpenBackup] = {}  # by snapshot id
         self._has_work = trio.Event()
         self._is_wanted_in_memory = False
@@ -65,9 +85,9 @@ class Backups:
             is_wanted, self._is_wanted_in_memory = self._is_wanted_in_memory, False
             if is_wanted and self._in_memory() is None:
                 with suppress(SnapshotNotFound):  # the client asks again
-                    snapshot = await self._replica.compaction.take_in_memory()
+                    snapshot = await self._compaction.take_in_memory()
                     self._open.setdefault(
-                        snapshot.meta.id, _OpenBackup(self.source(snapshot), self._replica.clock_ns())
+                        snapshot.meta.id, _OpenBackup(self.source(snapshot), self._roster.clock.monotonic_ns())
                     )
 
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -76,9 +96,8 @@ class Backups:
         A backup is read from a snapshot. If the snapshot is not ready yet, the result is only ``{"index"}``, the log
         index that the snapshot must include. The caller then repeats the request with that index.
         """
-        replica = self._replica
         if "index" not in arguments and not self._is_stuck_with_all_writes():
-            await confirm_read(replica)
+            await confirm_read(self._intake)
         index = self._index_in(arguments)
         self._close_idle()
         identifier = self._in_memory()
@@ -92,15 +111,15 @@ class Backups:
         backup.readers += 1
         source = backup.source
         about = self._about(source.reader)
-        return {"id": identifier, "size": source.size_bytes, "about": about, "peer_id": replica.peer_id}
+        return {"id": identifier, "size": source.size_bytes, "about": about, "peer_id": self._roster.peer_id}
 
     def _is_stuck_with_all_writes(self) -> bool:
         """Return whether this is a sole voter that cannot lead with its full disk, but has applied all that it committed."""
-        replica, raft = self._replica, self._replica.raft
+        raft = self._roster.raft
         return (
-            replica.is_disk_full
-            and raft.membership.voters | raft.membership.outgoing == {replica.me}
-            and replica.applied_index >= max(raft.commit, replica.log_store.last_index)
+            self._availability.is_disk_full
+            and raft.membership.voters | raft.membership.outgoing == {self._roster.me}
+            and self._roster.machine.applied_index >= max(raft.commit, self._log.store.last_index)
         )
 
     def _in_memory(self) -> bytes | None:
@@ -109,11 +128,14 @@ class Backups:
 
     async def _open_on_disk(self, index: int) -> bytes | None:
         """Open a snapshot that includes the entry ``index``, and return its id. Return None if it is not ready yet."""
-        replica = self._replica
         try:
-            reader = await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+            reader = await self._compaction.snapshot_from(index, ASK_AGAIN_S)
         except SnapshotNotFound:
-            if replica.compaction.lacks_space and replica.applied_index >= index and not replica.condition.is_in_doubt:
+            if (
+                self._compaction.lacks_space
+                and self._roster.machine.applied_index >= index
+                and not self._availability.condition.is_in_doubt
+            ):
                 self._is_wanted_in_memory = True
                 self._has_work.set()
             else:
@@ -128,7 +150,7 @@ class Backups:
                 f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
             )
         else:
-            self._open[identifier] = _OpenBackup(self.source(reader), replica.clock_ns())
+            self._open[identifier] = _OpenBackup(self.source(reader), self._roster.clock.monotonic_ns())
             self._has_work.set()
         return identifier
 
@@ -148,7 +170,7 @@ class Backups:
         """
         index = self._index_in(arguments)
         try:
-            reader = await self._replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+            reader = await self._compaction.snapshot_from(index, ASK_AGAIN_S)
         except SnapshotNotFound:
             self._must_not_be_suspended()
             return {"index": index}
@@ -157,7 +179,7 @@ class Backups:
 
     def _index_in(self, arguments: dict[str, Any]) -> int:
         """Return the log index that a snapshot must include, which is by default that of the last applied entry."""
-        index = arguments.get("index", self._replica.applied_index)
+        index = arguments.get("index", self._roster.machine.applied_index)
         if type(index) is not int:
             raise InvalidArgument(
                 f"the log index of a snapshot or backup must be an int, got {type(index).__name__}", option="index"
@@ -165,17 +187,24 @@ class Backups:
         return index
 
     def _must_not_be_suspended(self) -> None:
-        if (suspension := self._replica.suspension) is not None:
+        if (suspension := self._availability.suspension) is not None:
             raise Suspended(f"no snapshot was taken: {suspension.reason}") from None
 
     async def read(self, arguments: dict[str, Any]) -> bytes:
         identifier, offset = arguments.get("id"), arguments.get("offset")
         if not isinstance(identifier, bytes) or type(offset) is not int or offset < 0:
             raise InvalidArgument("reading a backup needs its id (bytes) and an offset of 0 or more", option="id")
-        replica, holder = self._replica, arguments.get("peer_id")
+        holder = arguments.get("peer_id")
         forward = self._services.forward
-        if holder != replica.peer_id and isinstance(holder, str) and forward is not None and FORWARDED not in arguments:
-            there: bytes = await forward(LeaderInfo(holder, replica.addresses_of(holder)), "read_backup", arguments)
+        if (
+            holder != self._roster.peer_id
+            and isinstance(holder, str)
+            and forward is not None
+            and FORWARDED not in arguments
+        ):
+            there: bytes = await forward(
+                LeaderInfo(holder, self._roster.addresses_of(holder)), "read_backup", arguments
+            )
             return there
         backup = self._use(identifier)
         piece: bytes = await self._run(lambda: backup.source.read(offset, BACKUP_PIECE_BYTES))
@@ -186,10 +215,11 @@ class Backups:
 
     async def write_archive(self, files: FileSystem, path: str) -> None:
         """Write a backup of this dissolved cluster's final state to ``path``. Raises ``OSError`` or ``StorageError``."""
-        replica = self._replica
         while True:
             try:
-                source = self.source(await replica.compaction.snapshot_from(replica.applied_index, ASK_AGAIN_S))
+                source = self.source(
+                    await self._compaction.snapshot_from(self._roster.machine.applied_index, ASK_AGAIN_S)
+                )
                 break
             except SnapshotNotFound:
                 pass  # the snapshot is still being written
@@ -206,7 +236,7 @@ class Backups:
                 "the backup is incomplete, because this node no longer has the snapshot that was being copied; start "
                 "the backup again",
             )
-        found.used_ns, found.is_finished = self._replica.clock_ns(), False
+        found.used_ns, found.is_finished = self._roster.clock.monotonic_ns(), False
         return found
 
     def source(self, reader: SnapshotReader | MemorySnapshot, **more: str) -> BackupSource:
@@ -220,8 +250,8 @@ class Backups:
         header = read_header(reader.manifest.extra)
         at = datetime.fromtimestamp(header.wall_ns // 1_000_000_000, UTC)
         return {
-            "namespace": self._replica.namespace,
-            "cluster_id": self._replica.cluster_id.hex(),
+            "namespace": self._roster.namespace,
+            "cluster_id": self._roster.cluster_id.hex(),
             "revision": header.revision,
             "index": reader.meta.index,
             "at": at.isoformat(),
@@ -229,7 +259,7 @@ class Backups:
         }
 
     def _close_idle(self) -> None:
-        now = self._replica.clock_ns()
+        now = self._roster.clock.monotonic_ns()
         for identifier, backup in list(self._open.items()):
             if now - backup.used_ns > IDLE_NS:
                 self._close(identifier)

@@ -19,7 +19,7 @@ from tauraft.server.administration import quota, report
 from tauraft.server.administration.members.reservations import Reservations
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import poll_until
-from tauraft.server.replica import HealthState, LeaderInfo, Replica, name_of
+from tauraft.server.replica import HealthState, LeaderInfo, Replica
 from tauraft.transport.transport import TransportError
 from tauraft.util.logs import get_logger
 
@@ -35,27 +35,27 @@ Facts: TypeAlias = dict[str, Any]
 class Examination:
     def __init__(self, replica: Replica, services: NodeServices, reservations: Reservations) -> None:
         self._reservations = reservations
-        self.incidents = IncidentLog(replica.clock_ns)
+        self.incidents = IncidentLog(replica.clock.monotonic_ns)
         self._replica, self._clock, self._services = replica, replica.clock, services
 
     async def examine(self, arguments: Facts) -> Facts:
         """Return the facts about this member."""
         replica = self._replica
-        others = sorted(replica.raft.membership.all_members() - {replica.me})
-        addresses = [address for member in others for address in replica.addresses_of(member.peer_id)]
+        others = sorted(replica.raft.membership.all_members() - {replica.roster.me})
+        addresses = [address for member in others for address in replica.roster.addresses_of(member.peer_id)]
         leader = replica.raft.leader
         # Left out below, because `tauraft doctor` builds its own health findings from one view of all members.
         of_health = report.of_health(replica)
         return {
-            "cluster_id": replica.cluster_id.hex(),
+            "cluster_id": replica.roster.cluster_id.hex(),
             "leader": None if leader is None else leader.peer_id,
-            "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
+            "connected": [member.peer_id for member in others if replica.roster.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in of_health],
             "level": replica.machine.state.level,
             "topics": report.topics(replica),
             "stop_reserved_s": self._reservations.remaining_s(),
             "backup_age_s": report.backup_age_s(replica),
-            "quota": quota.facts(replica),
+            "quota": quota.facts(replica.machine, replica.maintenance.quota_keeper),
             "incidents": self.incidents.recent(),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}
@@ -100,9 +100,9 @@ class Examination:
         membership = replica.raft.membership
         return {
             "peer_id": member.peer_id,
-            "name": name_of(replica, member),
+            "name": replica.roster.name_of(member),
             "is_voter": member in membership.voters | membership.outgoing,
-            "addresses": list(replica.addresses_of(member.peer_id)),
+            "addresses": list(replica.roster.addresses_of(member.peer_id)),
         }
 
     async def _ask_one(self, member: Member, told: Facts) -> None:
@@ -113,14 +113,17 @@ class Examination:
         """
         told["asked_ns"] = self._clock.wall_ns()
         try:
-            if member == self._replica.me:
+            if member == self._replica.roster.me:
                 told |= await self.examine({})
             elif self._services.ask is not None:
                 with trio.fail_after(TIMEOUT_S):
                     answer = await self._services.ask(
                         LeaderInfo(member.peer_id, tuple(told["addresses"])), "examine", {}
                     )
-                if answer.get("cluster_id", self._replica.cluster_id.hex()) == self._replica.cluster_id.hex():
+                if (
+                    answer.get("cluster_id", self._replica.roster.cluster_id.hex())
+                    == self._replica.roster.cluster_id.hex()
+                ):
                     told |= answer
                 else:  # the member was restored or recovered, so its facts describe another cluster
                     told["error"] = f"it now belongs to another cluster with the same name, {answer['cluster_id']}"
@@ -150,7 +153,9 @@ class Examination:
             found = health.members().get(member)
             return found is None or not found.counts_for_quorum
 
-        await poll_until(self._replica, is_missed, (health.limits.silent_ns + health.limits.behind_ns) / SECOND_NS)
+        await poll_until(
+            self._replica.roster.timing, is_missed, (health.limits.silent_ns + health.limits.behind_ns) / SECOND_NS
+        )
 
 
 # Keeps the incidents that a member's clients report (``facade.hold_tracking.incidents``) in memory, for `tauraft

@@ -26,7 +26,7 @@ from tauraft.limits import MAX_SESSION_TTL_S, SECOND_NS
 from tauraft.protocol.system import Dissolve, Keep, ProlongHoldOff, ShortenHoldOff
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import wait_until
-from tauraft.server.replica import RIVAL_SILENCE_NS, LeaderInfo, Replica, Rival
+from tauraft.server.replica import RIVAL_SILENCE_NS, Intake, LeaderInfo, Leading, Rival, Roster
 from tauraft.server.state_machine import choose_floor, levels
 from tauraft.util.addresses import Contacts
 
@@ -52,8 +52,9 @@ AHEAD_OF_THE_CLOCK: Final = (
 
 
 class Healing:
-    def __init__(self, replica: Replica, services: NodeServices) -> None:
-        self._replica, self._services = replica, services
+    def __init__(self, roster: Roster, intake: Intake, leading: Leading, services: NodeServices) -> None:
+        self._roster, self._intake, self._leading = roster, intake, leading
+        self._services = services
 
     async def heal(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Keep one cluster and dissolve the others.
@@ -80,9 +81,9 @@ class Healing:
         if not contacts:
             with trio.move_on_after(LOOK_TIMEOUT_S):  # a node that has just started has not met the other cluster yet
                 await self._services.look_around()
-        own, rivals = self._replica.cluster_id, self._replica.rivals.known()
+        own, rivals = self._roster.cluster_id, self._roster.rivals.known()
         if hold_off_ns is not None and not arguments.get("keep"):
-            rivals = self._replica.rivals.known(within_ns=RIVAL_SILENCE_NS)  # a stopped one need not be dissolved first
+            rivals = self._roster.rivals.known(within_ns=RIVAL_SILENCE_NS)  # a stopped one need not be dissolved first
         keep = self._meant(arguments.get("keep", ""), rivals, is_passed_on=bool(contacts))
         keep_ids = bool(arguments.get("keep_ids"))
         dissolved: list[str] = []
@@ -93,8 +94,8 @@ class Healing:
                 result = await self._ask(rival.contacts, "heal", request | {"hold_off_s": hold_off_s})
                 dissolved += result["dissolved"]
                 warnings += result.get("warnings", ())
-                self._replica.rivals.forget(rival.cluster_id)
-            if dissolved and hold_off_ns and self._replica.machine.state.level >= levels.PROLONGS_HOLD_OFF:
+                self._roster.rivals.forget(rival.cluster_id)
+            if dissolved and hold_off_ns and self._roster.machine.state.level >= levels.PROLONGS_HOLD_OFF:
                 await self._hold_off(hold_off_ns)  # a discarded cluster of 0.11.0 does not ask for it
             if hold_off_ns is not None and not (dissolved or contacts):
                 await self._shorten_hold_off(hold_off_ns)
@@ -125,28 +126,28 @@ class Healing:
                 f"of at most {LONGEST_HOLD_OFF_NS}, got {hold_off_ns!r:.50}; nothing was done",
                 option="hold_off_ns",
             )
-        if cluster_id != self._replica.cluster_id.hex():
+        if cluster_id != self._roster.cluster_id.hex():
             raise Refused(
                 "another-cluster",
                 f"the request is for cluster {cluster_id!s:.64}, but this node is in cluster "
-                f"{self._replica.cluster_id.hex()}; nothing was done",
+                f"{self._roster.cluster_id.hex()}; nothing was done",
             )
         number = max(number, self._newest_number() + 1)
-        raises_ids = self._replica.machine.state.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
-        await self._decide(Keep(number, self._replica.cluster_id, floor, raises_ids))
-        if hold_off_ns and self._replica.machine.state.level >= levels.PROLONGS_HOLD_OFF:
+        raises_ids = self._roster.machine.state.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
+        await self._decide(Keep(number, self._roster.cluster_id, floor, raises_ids))
+        if hold_off_ns and self._roster.machine.state.level >= levels.PROLONGS_HOLD_OFF:
             await self._hold_off(hold_off_ns)
         return {"number": number, "raised_ids": raises_ids, "hold_off_s": self._hold_off_left_s()}
 
     async def _hold_off(self, duration_ns: int) -> None:
-        replica = self._replica
-        until_ns = (
-            replica.machine.state.now_ns + duration_ns
-        )  # the caller has just committed an entry, so this time is recent
-        await self._commit(ProlongHoldOff(duration_ns), lambda: (replica.machine.hold_off.ends_ns or 0) >= until_ns)
+        # The caller has just committed an entry, so this time is recent.
+        until_ns = self._roster.machine.state.now_ns + duration_ns
+        await self._commit(
+            ProlongHoldOff(duration_ns), lambda: (self._roster.machine.hold_off.ends_ns or 0) >= until_ns
+        )
 
     async def _shorten_hold_off(self, duration_ns: int) -> None:
-        machine = self._replica.machine
+        machine = self._roster.machine
 
         def is_done() -> bool:
             return (machine.hold_off.ends_ns or 0) <= machine.state.now_ns + duration_ns
@@ -156,11 +157,11 @@ class Healing:
         await self._commit(ShortenHoldOff(duration_ns), is_done)
 
     def _hold_off_left_s(self) -> int:
-        left_ns = (self._replica.machine.hold_off.ends_ns or 0) - self._replica.now_of_reads_ns(0)
+        left_ns = (self._roster.machine.hold_off.ends_ns or 0) - self._leading.now_of_reads_ns(0)
         return max(0, math.ceil(left_ns / SECOND_NS))
 
     def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
-        own = self._replica.cluster_id
+        own = self._roster.cluster_id
         known = [own, *(rival.cluster_id for rival in rivals)]
         if not isinstance(said, str):
             raise InvalidArgument("keep must be a cluster id as a str", option="keep")
@@ -182,9 +183,12 @@ class Healing:
         return found[0]
 
     def _own_contacts(self) -> Contacts:
-        replica = self._replica
-        others = sorted({member.peer_id for member in replica.raft.membership.all_members()} - {replica.peer_id})
-        return tuple((peer_id, replica.addresses_of(peer_id)) for peer_id in [replica.peer_id, *others][:MOST_CONTACTS])
+        others = sorted(
+            {member.peer_id for member in self._roster.raft.membership.all_members()} - {self._roster.peer_id}
+        )
+        return tuple(
+            (peer_id, self._roster.addresses_of(peer_id)) for peer_id in [self._roster.peer_id, *others][:MOST_CONTACTS]
+        )
 
     async def _ask(self, contacts: Contacts, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Send a request to the members of another cluster in turn, and return the first answer."""
@@ -210,8 +214,8 @@ class Healing:
 
         Return the seconds that are left of the kept cluster's hold-off, and warnings for the operator.
         """
-        machine = self._replica.machine
-        floor = choose_floor(machine.state.revision, self._replica.clock.wall_ns(), machine.state.wall_ns)
+        machine = self._roster.machine
+        floor = choose_floor(machine.state.revision, self._roster.clock.wall_ns(), machine.state.wall_ns)
         # Sessions that hold nothing count too, because they can take a hold until this cluster has dissolved.
         needed_ns = max((session.ttl_ns + DISSOLVING_NS for session in machine.sessions), default=0)
         request = {
@@ -232,11 +236,11 @@ class Healing:
         return left_s, warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
 
     def _newest_number(self) -> int:
-        newest = self._replica.machine.system.decisions.get(0)
+        newest = self._roster.machine.system.decisions.get(0)
         return 0 if newest is None else newest.number
 
     async def _decide(self, command: Keep) -> None:
-        decisions = self._replica.machine.system.decisions
+        decisions = self._roster.machine.system.decisions
         wanted = command.number, command.cluster_id
 
         def newest() -> tuple[int, bytes]:
@@ -252,13 +256,12 @@ class Healing:
             )
 
     async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:
-        replica = self._replica
         with trio.move_on_after(COMMIT_TIMEOUT_S):
             while not is_done():
-                if replica.machine.state.ending is not None:
+                if self._roster.machine.state.ending is not None:
                     raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
-                replica.propose_system(command)
-                await wait_until(replica, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal
+                self._intake.propose_system(command)
+                await wait_until(self._intake, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal
         if not is_done():
             raise Unavailable(
                 "a step of `tauraft heal` is not committed yet; check `tauraft status`, and run this again"

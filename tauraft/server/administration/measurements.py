@@ -17,10 +17,10 @@ from tauraft.util.names import SYSTEM, is_bundled
 
 
 def measurements(replica: Replica) -> Iterator[Sample]:
-    labels = (("namespace", replica.namespace),)
+    labels = (("namespace", replica.roster.namespace),)
     raft, machine, proposer = replica.raft, replica.machine, replica.proposer
     membership = raft.membership
-    accepts = replica.condition.accepts_commands and not replica.gate.reason
+    accepts = replica.availability.answers_commands and not replica.availability.gate.reason
     newest = max(raft.commit, replica.trust.last_of_leader(raft.term))
     own = replica.health.own()
     for name, value in {
@@ -36,7 +36,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "is_suspended": not accepts,
         "entries_behind": newest - machine.applied_index,
         "warnings": len(report.warnings(replica)),
-        "rival_clusters": len(replica.rivals.known()),
+        "rival_clusters": len(replica.roster.rivals.known()),
         "proposals_pending": proposer.pending,
         "state_rows": sum(map(len, machine.tables)),
         "state_bytes": replica.snapshots.state_bytes,
@@ -47,13 +47,13 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "commit_index": raft.commit,
         "applied_index": machine.applied_index,
         "revision": machine.state.revision,
-        "leader_changes_total": replica.leader_changes,
+        "leader_changes_total": replica.roster.leader_changes,
         "proposals_failed_total": proposer.queue.lost,
     }.items():
         yield Sample(f"tauraft_{name}", "counter", float(value), labels)
-    yield from replica.disk_speed.histogram.samples("tauraft_log_fsync_seconds", labels)
+    yield from replica.health.disk_speed.histogram.samples("tauraft_log_fsync_seconds", labels)
     yield from replica.snapshots.taking.samples("tauraft_snapshot_seconds", labels)
-    yield from quota.measurements(replica)
+    yield from quota.measurements(replica.roster, replica.maintenance.quota_keeper)
     for plugin, logged in machine.system.migrations.items():
         migration = machine.conversion.progress(logged)
         done = 1.0 if migration.postponed is not None else migration.done / max(1, migration.total)
@@ -65,19 +65,19 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         if (age_s := backups.age_s) is not None:
             yield Sample("tauraft_backup_age_seconds", "gauge", age_s, labels)
     yield from _of_health("tauraft", own, labels)
-    if replica.is_leader and replica.leadership is not None:
+    if replica.roster.is_leader and replica.leading.last is not None:
         for member, health in sorted(replica.health.members().items()):
             row = machine.system.replicas.get(member.peer_id)
             whose = (("host", "" if row is None else row.host), *labels, ("peer", member.peer_id))
             yield from _of_health("tauraft_member", health, whose)
-            taken_ns = replica.leadership.round_trips_ns.get(member.peer_id)
+            taken_ns = replica.leading.last.round_trips_ns.get(member.peer_id)
             if taken_ns is not None:
                 yield Sample("tauraft_peer_round_trip_seconds", "gauge", taken_ns / 1e9, whose)
     for (plugin, handler), calls in sorted(machine.runner.monitor.slow.items()):
         which = (("handler", handler), *labels, ("plugin", plugin))
         yield Sample("tauraft_slow_handler_calls_total", "counter", float(calls.count), which)
         yield Sample("tauraft_slow_handler_longest_seconds", "gauge", calls.longest_ns / 1e9, which)
-    for sample in machine.runner.measurements(replica.now_of_reads_ns(0)):
+    for sample in machine.runner.measurements(replica.leading.now_of_reads_ns(0)):
         yield Sample(sample.name, sample.kind, sample.value, tuple(sorted(sample.labels + labels)))
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 import trio
 
 from tauraft.records import dataclass
-from tauraft.server.replica import LeaderInfo, Replica
+from tauraft.server.replica import LeaderInfo, Roster
 from tauraft.types import Sample
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ class Recoverer(Protocol):
     """The part of a node that begins a new cluster from its own disk (``node.live_recovery``)."""
 
     def must_be_possible(self) -> None: ...
-    async def compare_with_backups(self, replica: Replica) -> Mapping[str, Any]: ...
+    async def compare_with_backups(self, roster: Roster) -> Mapping[str, Any]: ...
     def request(self, successor: bytes, arguments: Mapping[str, Any], description: Mapping[str, Any]) -> None: ...
     def outcome(self, successor: bytes) -> Mapping[str, Any] | None: ...
 

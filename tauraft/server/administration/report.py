@@ -22,9 +22,6 @@ from tauraft.server.replica import (
     HealthState,
     ObservedHealth,
     Replica,
-    name_of,
-    start_obstacle,
-    unavailable_reason,
     versions_of,
     voters_running,
 )
@@ -54,10 +51,10 @@ def status(replica: Replica) -> dict[str, Any]:
     rows = replica.machine.system.replicas
     voters = [rows.get(m.peer_id) for m in sorted(found.membership.voters)]
     return {
-        "namespace": replica.namespace,
-        "cluster_id": replica.cluster_id.hex(),
-        "peer_id": replica.peer_id,
-        "state": "learner" if replica.me in found.membership.learners else Role(raft.role).name.lower(),
+        "namespace": replica.roster.namespace,
+        "cluster_id": replica.roster.cluster_id.hex(),
+        "peer_id": replica.roster.peer_id,
+        "state": "learner" if replica.roster.me in found.membership.learners else Role(raft.role).name.lower(),
         "term": raft.term,
         "leader": None if raft.leader is None else raft.leader.peer_id,
         "members": members(replica),
@@ -71,7 +68,7 @@ def status(replica: Replica) -> dict[str, Any]:
         "plugins": {fsm.fsm_name: fsm.version for fsm in replica.machine.active_fsms()},
         "level": replica.machine.state.level,
         "used_bytes": replica.machine.tables.size_bytes(),
-        "quota_bytes": quota.quota_bytes(replica),
+        "quota_bytes": quota.quota_bytes(replica.machine),
         "failures_tolerated": failures_tolerated(replica),
         "backup_age_s": backup_age_s(replica),
         "old_versions_needed_by": old_versions_needed_by(replica),
@@ -84,10 +81,10 @@ def status(replica: Replica) -> dict[str, Any]:
 def _stalled_voters(replica: Replica) -> list[str]:
     """Return the voters that exist but do not count for the quorum, if it therefore needs this member (SAFETY 89)."""
     voters, health = replica.raft.membership.voters | replica.raft.membership.outgoing, replica.health.members()
-    if replica.me not in voters or failures_tolerated(replica):
+    if replica.roster.me not in voters or failures_tolerated(replica):
         return []
-    away = (voter.peer_id for voter in voters - {replica.me} if not health[voter].counts_for_quorum)
-    return sorted(filter(replica.seems_to_exist, away))
+    away = (voter.peer_id for voter in voters - {replica.roster.me} if not health[voter].counts_for_quorum)
+    return sorted(filter(replica.roster.seems_to_exist, away))
 
 
 def old_versions_needed_by(replica: Replica) -> dict[str, list[str]]:
@@ -158,21 +155,21 @@ def members(replica: Replica) -> list[dict[str, Any]]:
     healths = replica.health.members()
     found = []
     for member in sorted(membership.all_members()):
-        if member == replica.me and replica.is_removed:
+        if member == replica.roster.me and replica.roster.is_removed:
             continue
         row, health = replica.machine.system.replicas.get(member.peer_id), healths[member]
         found.append(
             {
                 "peer_id": member.peer_id,
                 "incarnation": member.incarnation,
-                "addresses": list(replica.addresses_of(member.peer_id)),
+                "addresses": list(replica.roster.addresses_of(member.peer_id)),
                 "role": "voter" if member in membership.voters | membership.outgoing else "learner",
                 "host": "" if row is None else row.host,
                 "label": "" if row is None else row.label,
                 "is_leader": member == leader,
                 "health": health.state.value,
                 "health_reason": health.reason,
-                "is_ready": health.is_ready and not (member == replica.me and replica.recorder.is_copying),
+                "is_ready": health.is_ready and not (member == replica.roster.me and replica.recorder.is_copying),
                 "lag_bytes": health.lag_bytes,
                 "lag_s": round(health.lag_s, 3),
             }
@@ -182,15 +179,15 @@ def members(replica: Replica) -> list[dict[str, Any]]:
 
 def warnings(replica: Replica) -> list[str]:
     """Return the warnings for an operator, the most urgent first."""
-    said = [unavailable_reason(replica)] if unavailable_reason(replica) else []
-    if replica.suspension is not None and replica.suspension.reason not in said:
-        said.append(replica.suspension.reason)
+    said = [replica.availability.unavailable_reason] if replica.availability.unavailable_reason else []
+    if replica.availability.suspension is not None and replica.availability.suspension.reason not in said:
+        said.append(replica.availability.suspension.reason)
     if (progress := replica.applying.progress) is not None and progress.is_slow:
         said.append(f"this member is {progress.text}")
     said += [
-        f"this member cannot serve the clients on its host, so it forwards their requests to {name_of(replica, member)}"
+        f"this member cannot serve the clients on its host, so it forwards their requests to {replica.roster.name_of(member)}"
         for member in replica.raft.membership.all_members()
-        if member.peer_id == replica.relayed_through
+        if member.peer_id == replica.availability.relayed_through
     ]
     if replica.trust.is_tail_suspect:
         said.append(
@@ -202,7 +199,7 @@ def warnings(replica: Replica) -> list[str]:
     membership = replica.raft.membership
     rows = replica.machine.system.replicas
     voters = sorted(membership.voters)
-    if replica.is_removed:
+    if replica.roster.is_removed:
         said.append("this node is no longer a member of the cluster: restart it to rejoin, or stop it")
     said += _out_of_reach(replica)
     disks = [(row.machine_id, row.disk) for member in voters if (row := rows.get(member.peer_id)) is not None]
@@ -216,10 +213,10 @@ def warnings(replica: Replica) -> list[str]:
     said += of_health(replica)
     for member in sorted(membership.all_members()):
         said += _lacks(replica, member)
-    said += quota.warnings(replica).values()
+    said += quota.warnings(replica.roster, replica.maintenance.quota_keeper).values()
     said += backup_problems(replica)
-    said += replica.refusals.texts(with_age=True)
-    said += replica.rivals.texts()
+    said += replica.roster.refusals.texts(with_age=True)
+    said += replica.roster.rivals.texts()
     said += [
         f"{name} is suspended: {row.suspended}; {_way_out(name, row.suspended)}; other plugins are not affected"
         for name, row in replica.machine.system.manifest.items()
@@ -229,7 +226,7 @@ def warnings(replica: Replica) -> list[str]:
     said += replica.machine.code_warnings()
     said += _of_kept_timers(replica)
     said.append(_of_hold_off(replica))
-    said.append(start_obstacle(replica) or held_back(replica))
+    said.append(replica.maintenance.start_obstacle or held_back(replica))
     said += _of_upgrades(replica)
     return [text for text in said if text]
 
@@ -240,15 +237,15 @@ def topics(replica: Replica) -> dict[str, str]:
     The doctor uses the topics to avoid reporting a problem twice. A topic is a word such as ``disk-full``, followed by
     a peer id if it concerns one member.
     """
-    found = {text: topic for topic, text in quota.warnings(replica).items()}
+    found = {text: topic for topic, text in quota.warnings(replica.roster, replica.maintenance.quota_keeper).items()}
     found |= dict.fromkeys(backup_problems(replica), "backup")
     for member in replica.raft.membership.all_members():
         found |= dict.fromkeys(_lacks(replica, member), f"missing-plugin {member.peer_id}")
-    if replica.health.own().state is HealthState.DISK_FULL and replica.suspension is not None:
-        found[replica.suspension.reason] = f"disk-full {replica.peer_id}"
+    if replica.health.own().state is HealthState.DISK_FULL and replica.availability.suspension is not None:
+        found[replica.availability.suspension.reason] = f"disk-full {replica.roster.peer_id}"
     elif replica.raft.leader is None:
-        found[voters_running(replica)] = "no-leader"
-    if reason := replica.gate.reason:
+        found[voters_running(replica.roster)] = "no-leader"
+    if reason := replica.availability.gate.reason:
         found[reason] = "gate"
     return found
 
@@ -262,21 +259,21 @@ def of_health(replica: Replica) -> list[str]:
     """Return a warning for each member that is not healthy, unless another warning explains its state better."""
     said = unreachable(replica)
     for member, health in sorted(replica.health.members().items()):
-        is_me = member == replica.me
+        is_me = member == replica.roster.me
         if _is_worth_a_warning(replica, member, health):
-            said.append(f"{'this member' if is_me else name_of(replica, member)} {health.describe()}")
+            said.append(f"{'this member' if is_me else replica.roster.name_of(member)} {health.describe()}")
     return said
 
 
 def _is_worth_a_warning(replica: Replica, member: Member, health: ObservedHealth) -> bool:
-    is_me, is_lasting = member == replica.me, max(health.since_s, health.lag_s) >= WARN_AFTER_S
+    is_me, is_lasting = member == replica.roster.me, max(health.since_s, health.lag_s) >= WARN_AFTER_S
     match health.state:
         case HealthState.HEALTHY:
             return False
         case HealthState.UNREACHABLE:
             return is_me
         case HealthState.DISK_FULL:
-            return not is_me or replica.suspension is None
+            return not is_me or replica.availability.suspension is None
         case HealthState.MISSING_PLUGIN:
             return not _lacks(replica, member)
         case HealthState.UNKNOWN:
@@ -299,7 +296,7 @@ def _of_hold_off(replica: Replica) -> str:
     ends_ns = replica.machine.hold_off.ends_ns
     if ends_ns is None:
         return ""
-    left_s = math.ceil((ends_ns - replica.now_of_reads_ns(0)) / SECOND_NS)
+    left_s = math.ceil((ends_ns - replica.leading.now_of_reads_ns(0)) / SECOND_NS)
     return (
         f"this cluster was restored, recovered or healed, and grants no lock or other hold for another {left_s} s, "
         "because programs may still rely on those of another cluster"
@@ -308,8 +305,8 @@ def _of_hold_off(replica: Replica) -> str:
 
 def _out_of_reach(replica: Replica) -> list[str]:
     """Warn if this node listens only on loopback although other members are on other hosts."""
-    at, rows = replica.upkeep.whereabouts, replica.machine.system.replicas
-    others = [rows.get(member.peer_id) for member in replica.raft.membership.all_members() - {replica.me}]
+    at, rows = replica.roster.whereabouts, replica.machine.system.replicas
+    others = [rows.get(member.peer_id) for member in replica.raft.membership.all_members() - {replica.roster.me}]
     are_elsewhere = any(row is not None and row.machine_id != at.machine_id for row in others)
     if not are_elsewhere or not at.addresses or not all(map(is_loopback, at.addresses)):
         return []
@@ -323,12 +320,12 @@ def unreachable(replica: Replica) -> list[str]:
     """Return a warning for each member that the leader cannot reach, or that only this replica cannot reach."""
     said = []
     for member, health in sorted(replica.health.members().items()):
-        if member == replica.me:
+        if member == replica.roster.me:
             continue
         if health.state is HealthState.UNREACHABLE:
-            said.append(f"{name_of(replica, member)} is not reachable")
-        elif not replica.is_connected(member.peer_id):
-            said.append(f"{name_of(replica, member)} is not reachable from this member")
+            said.append(f"{replica.roster.name_of(member)} is not reachable")
+        elif not replica.roster.is_connected(member.peer_id):
+            said.append(f"{replica.roster.name_of(member)} is not reachable from this member")
     return said
 
 
@@ -341,7 +338,7 @@ def held_back(replica: Replica) -> str:
     newest = machine.registry.newest_level
     if newest <= machine.state.level:
         return ""
-    behind = [name_of(replica, member) for member in replica.upgrades.offers.members_below(newest)]
+    behind = [replica.roster.name_of(member) for member in replica.maintenance.upgrades.offers.members_below(newest)]
     if not behind:
         return ""
     return (
@@ -359,7 +356,7 @@ def _lacks(replica: Replica, member: Member) -> list[str]:
     has = {(name, version) for name, version, _ in row.supported} | {(SYSTEM, levels.OLDEST)}
     votes = "" if member in replica.raft.membership.learners else "votes, "
     return [
-        f"{name_of(replica, member)} lacks {name} version {active.version}: it {votes}applies nothing and cannot "
+        f"{replica.roster.name_of(member)} lacks {name} version {active.version}: it {votes}applies nothing and cannot "
         f"lead; install {active.package} there, and restart it when `tauraft can-stop` agrees"
         for name, active in replica.machine.system.manifest.items()
         if (name, active.version) not in has
@@ -412,7 +409,7 @@ def _pending_upgrades(replica: Replica) -> list[str]:
         }
         stays = f"{name} version {version} is not active"
         stays += "" if active is None else f", and version {active.version} stays in use"
-        lacking = [name_of(replica, member) for member, digest in digests.items() if digest is None]
+        lacking = [replica.roster.name_of(member) for member, digest in digests.items() if digest is None]
         if lacking:
             said.append(f"{stays}: it is missing on {', '.join(lacking)}; install it there, and {RESTART_SAFELY}")
         elif len(set(digests.values())) > 1:
@@ -456,13 +453,13 @@ def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
         return f"{name} version {trial.version} {stays}: {ABANDONED}; to begin it again, run {again}"
     if failed:
         others = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
-        why = f"its upgrade fails on {name_of(replica, failed[0])}{others} ({results[failed[0]].error})"
+        why = f"its upgrade fails on {replica.roster.name_of(failed[0])}{others} ({results[failed[0]].error})"
     elif trial.failure:
         why = f"activating it failed ({trial.failure})"
     elif judge(trial, voters) is TrialState.FAILED:
-        why = f"its upgrade gives different states on {', '.join(name_of(replica, voter) for voter in voters)}"
+        why = f"its upgrade gives different states on {', '.join(replica.roster.name_of(voter) for voter in voters)}"
     else:
-        missing = ", ".join(name_of(replica, voter) for voter in voters if voter not in results)
+        missing = ", ".join(replica.roster.name_of(voter) for voter in voters if voter not in results)
         return f"{name} version {trial.version} {stays}: its trial is waiting for the result from {missing or 'the leader'}"
     if may_pass_later(trial):
         return f"{name} version {trial.version} {stays}: {why}. The cluster tries again by itself"

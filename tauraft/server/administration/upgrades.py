@@ -7,25 +7,25 @@ from typing import Any, Final
 from tauraft.errors import Refused
 from tauraft.protocol.system import AbandonUpgrade
 from tauraft.server.administration.waiting import must_lead, wait_or_raise
-from tauraft.server.replica import Replica
-from tauraft.server.state_machine import ABANDONED, TrialState, judge, levels
+from tauraft.server.replica import Intake, Roster, Upgrades
+from tauraft.server.state_machine import ABANDONED, Machine, TrialState, judge, levels
 
 COMMIT_TIMEOUT_S: Final = 10.0
 
 
-async def abandon(replica: Replica, arguments: dict[str, Any]) -> int:
+async def abandon(roster: Roster, intake: Intake, upgrades: Upgrades, arguments: dict[str, Any]) -> int:
     """Abandon the upgrade to all versions of a plugin that are on offer, and return the version that stays."""
-    must_lead(replica)
-    name, system = arguments["name"], replica.machine.system
-    if name in system.manifest and (versions := replica.upgrades.offers.candidates(name)):
-        if replica.level < levels.ROLLS_BACK:
+    must_lead(roster)
+    name, system = arguments["name"], roster.machine.system
+    if name in system.manifest and (versions := upgrades.offers.candidates(name)):
+        if roster.machine.state.level < levels.ROLLS_BACK:
             raise Refused(
                 "older-members",
                 f"abandoning an upgrade needs cluster level {levels.ROLLS_BACK}, but this cluster is at level "
-                f"{replica.level}; nothing was done",
+                f"{roster.machine.state.level}; nothing was done",
             )
         version, digest = versions[-1]
-        replica.propose_system(AbandonUpgrade(name, 0, version, digest, ABANDONED))
+        intake.propose_system(AbandonUpgrade(name, 0, version, digest, ABANDONED))
 
         def is_abandoned() -> bool:
             return name in system.trials and system.trials[name].failure == ABANDONED
@@ -33,7 +33,7 @@ async def abandon(replica: Replica, arguments: dict[str, Any]) -> int:
         def is_decided() -> bool:
             return is_abandoned() or name not in system.manifest or system.manifest[name].version >= version
 
-        await wait_or_raise(replica, is_decided, COMMIT_TIMEOUT_S, f"the upgrade of {name} is not abandoned yet")
+        await wait_or_raise(intake, is_decided, COMMIT_TIMEOUT_S, f"the upgrade of {name} is not abandoned yet")
         if is_abandoned():
             return system.manifest[name].version
     if name not in system.manifest:
@@ -45,16 +45,16 @@ async def abandon(replica: Replica, arguments: dict[str, Any]) -> int:
     )
 
 
-async def repeat(replica: Replica, name: str) -> None:
+async def repeat(machine: Machine, intake: Intake, upgrades: Upgrades, name: str) -> None:
     """Begin a plugin's upgrade again if it has failed or was abandoned."""
-    machine = replica.machine
+    machine = machine
     trial = machine.system.trials.get(name)
-    if trial is None or judge(trial, replica.upgrades.offers.voters) is not TrialState.FAILED:
+    if trial is None or judge(trial, upgrades.offers.voters) is not TrialState.FAILED:
         return
 
     def has_begun() -> bool:
         return name not in machine.system.trials or machine.system.trials[name].number != trial.number
 
-    await wait_or_raise(replica, lambda: machine.state.paused != name, COMMIT_TIMEOUT_S, f"{name} is still catching up")
-    replica.propose_system(replica.upgrades.retrial(name, trial))
-    await wait_or_raise(replica, has_begun, COMMIT_TIMEOUT_S, f"the new trial of {name} is not committed yet")
+    await wait_or_raise(intake, lambda: machine.state.paused != name, COMMIT_TIMEOUT_S, f"{name} is still catching up")
+    intake.propose_system(upgrades.retrial(name, trial))
+    await wait_or_raise(intake, has_begun, COMMIT_TIMEOUT_S, f"the new trial of {name} is not committed yet")

@@ -1,6 +1,7 @@
 """Decides whether a replica may serve, save its state or lead, given the troubles that it has.
 
-Troubles combine, so they are flags. ``Replica.condition`` collects them from the parts that detect and repair them.
+Troubles combine, so they are flags. ``availability`` collects them from the parts that detect and repair them, and
+decides which of them suspend the replica.
 """
 
 from __future__ import annotations
@@ -42,7 +43,6 @@ _SNAPSHOT_REFUSALS: Final = {
 class Condition:
     """What a replica may do. Saving makes wrong rows permanent, whereas the next replay could still correct them."""
 
-    accepts_commands: bool
     has_trusted_rows: bool  # the rows that it has may be read, even while it is suspended
     serves_stale: bool  # it answers stale reads itself, even while it relays other requests
     may_lead: bool
@@ -65,7 +65,6 @@ def condition_of(troubles: Trouble) -> Condition:
     doubt = replacing | troubles & (Trouble.SPLIT | Trouble.REPLAYING | Trouble.STAGED_ROWS_MISSING)
     stopped, torn = troubles & Trouble.PLUGIN_MISSING, troubles & Trouble.WITHIN_ENTRY
     return Condition(
-        accepts_commands=not (wrong or stopped or Trouble.DISK_FULL in troubles),
         has_trusted_rows=not wrong,
         serves_stale=not (wrong or stopped or Trouble.LOADING in troubles),
         may_lead=not (stopped or replacing),

@@ -1,6 +1,6 @@
 """Suspends a replica whose log cannot grow, and repeats the failed write until it succeeds (SAFETY 32).
 
-To Raft, a full disk looks like a slow one: everything that depends on the write waits. ``replica`` performs the write
+To Raft, a full disk looks like a slow one: everything that depends on the write waits. ``output`` performs the write
 itself, and the work that follows it.
 """
 

@@ -124,7 +124,6 @@ def open_replica(
     cluster_clock = ClusterClock(parts.clock, int(parts.timing.election_s * 1e9))
     sink = _LateSink()
     replica = Replica(
-        record.me,
         record.cluster_id,
         raft,
         log,
@@ -141,7 +140,7 @@ def open_replica(
         # According to the snapshot, this member is the only voter, so it need not wait for another leader. (If the log
         # contains a later membership change, this campaign fails because it lacks votes.) A replay that may be
         # refused comes first, so that the refusal leaves the log as it is.
-        replica.when_applied(min(raft.commit, replica.results.replay_end), raft.campaign)
+        replica.applying.when_applied(min(raft.commit, replica.results.replay_end), raft.campaign)
     if snapshots.missing is not None:
         replica.applying.stop(
             snapshots.missing

@@ -6,17 +6,12 @@ All reads that arrive together share one ``read_index`` request to the Raft core
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
-
-import trio
+from typing import TypeAlias
 
 from tauraft.core import Index, Member, Raft
 from tauraft.server.replica.clock import Clock
-from tauraft.server.replica.service_interface import ServedReplica
 
 Done: TypeAlias = Callable[[Index | None], object]  # called with None if there is no leader; the caller then retries
-
-LEADER_PAUSE_S: Final = 0.05
 
 
 class Reads:
@@ -29,6 +24,7 @@ class Reads:
         self.waiting: list[Done] = []
         self.asked: dict[int, tuple[int, list[Done]]] = {}  # context -> (time of the request, callbacks)
         self._asked_of: tuple[Member, int] | None = None  # the leader, and its term
+        self.are_held = False  # the core has postponed reads until the log has the real time (SAFETY 123)
 
     def add(self, done: Done) -> None:
         self.waiting.append(done)
@@ -49,6 +45,10 @@ class Reads:
             self.asked[self._context] = (self._clock.monotonic_ns(), self.waiting)
             self.waiting = []
             self._raft.read_index(self._context)
+
+    def resume(self) -> None:
+        self.are_held = False
+        self._raft.resume_reads()
 
     def answered(self, context: int) -> list[Done]:
         """Remove and return the callbacks of the request ``context``, or an empty list if it was abandoned."""
@@ -82,19 +82,3 @@ class Reads:
         waiting, self.waiting = self.waiting, []
         for done in waiting:
             done(None)
-
-
-async def confirm_read(replica: ServedReplica) -> None:
-    """Wait until ``replica`` has applied every write that was acknowledged before this call."""
-    told: list[Index | None] = [None]
-    while told[-1] is None:
-        answered = trio.Event()
-
-        def done(index: Index | None, answered: trio.Event = answered) -> None:
-            told.append(index)
-            answered.set()
-
-        replica.read_index(done)
-        await answered.wait()
-        if told[-1] is None:
-            await trio.sleep(LEADER_PAUSE_S)

@@ -12,8 +12,8 @@ from tauraft.records import dataclass
 from tauraft.server.replica.authority import Authority
 from tauraft.server.replica.clock import Clock
 from tauraft.server.replica.idle.coalescer import Coalescer
-from tauraft.server.replica.maintenance.periodic import Whereabouts
 from tauraft.server.replica.pacer import Timing
+from tauraft.server.replica.roster import Whereabouts
 from tauraft.server.state_machine import MemoryRow, Registry, RunInWorker
 
 

@@ -140,7 +140,7 @@ class CommandService:
         self._at_end_of_turn = at_end_of_turn
         self._before = [Moved(*one) for one in before]
         self._authority = authority
-        self._replica, self.peer_id, self._administer = replica, replica.peer_id, call
+        self._replica, self.peer_id, self._administer = replica, replica.roster.peer_id, call
         self._clock = clock
         self._incoming: deque[tuple[ClientConnection, ToReplica]] = deque()
         # Connections in order of arrival, each with an increasing number. The order keeps seeded runs reproducible.
@@ -168,7 +168,7 @@ class CommandService:
         self._timer = trio.Event()
         self._nursery: trio.Nursery | None = None
         self._watches = WatchService(replica)
-        replica.on_trouble = self._trouble_began
+        replica.availability.on_trouble = self._trouble_began
         self._requests = Requests(
             replica, call, authority, self._sweep_soon, lambda: self.relay is not None and self.relay.is_holding
         )
@@ -206,7 +206,7 @@ class CommandService:
         ``user`` is the object that receives the replies. Its methods are called only in the engine's loop, and messages
         are passed without being serialized.
         """
-        end = LocalConnection(self, user, peer_id or self._replica.peer_id, presence)
+        end = LocalConnection(self, user, peer_id or self._replica.roster.peer_id, presence)
         self._ends[end] = self._last_end = self._last_end + 1
         return end.link
 
@@ -264,7 +264,7 @@ class CommandService:
     def was_dissolved(self, *, had_data: bool) -> None:
         """Notify all clients that the cluster was dissolved, so that they learn at once that their locks are lost."""
         for end in list(self._ends):
-            end.deliver(Moved(self._replica.cluster_id, had_data))
+            end.deliver(Moved(self._replica.roster.cluster_id, had_data))
 
     async def _wait_for_capacity(self, end: ClientConnection) -> None:
         """Apply backpressure while a client has more unanswered commands than tauraft's own client ever sends.
@@ -272,7 +272,7 @@ class CommandService:
         Whatever the client sends in the meantime fills its connection's buffers, not this node's memory.
         """
         while self._commands.has_too_much(end):
-            if self._replica.leader is None:
+            if self._replica.roster.leader is None:
                 return  # stale reads can still be answered; commands beyond the quota are refused
             await trio.sleep(ROOM_PAUSE_S)
 
@@ -409,7 +409,7 @@ class CommandService:
                 end, message = incoming.popleft()
                 if end.is_closed or (end.is_of_host and relay and relay.is_engaged and relay.takes(end, message)):
                     continue
-                suspension = self._replica.suspension
+                suspension = self._replica.availability.suspension
                 if suspension and (suspension.is_brief or not end.is_of_host) and not _is_served(message, suspension):
                     end.turn_away(suspension.reason)
                 else:
@@ -440,7 +440,7 @@ class CommandService:
 
     def _propose(self, items: list[Item]) -> None:
         try:
-            if refused := self._replica.propose(items):
+            if refused := self._replica.intake.propose(items):
                 self._commands.not_proposed(refused)
                 self._sweep_soon()
         except (errors.NoLeader, errors.Suspended):
@@ -516,7 +516,7 @@ class CommandService:
         if end.is_of_host and self._authority is not None:
             # A local client that knows other members may move to one, and so escape this node's hooks (SAFETY 97).
             members = tuple(member for member in members if member.peer_id == self.peer_id)
-        leader = self._replica.leader
+        leader = self._replica.roster.leader
         if self.relay is not None and end in self._relayed:
             leader = LeaderInfo(self.relay.route.leader, ())
         for moved in self._before:
@@ -524,8 +524,8 @@ class CommandService:
         end.deliver(
             Welcome(
                 end.hello.version,
-                self._replica.peer_id,
-                self._replica.cluster_id,
+                self._replica.roster.peer_id,
+                self._replica.roster.cluster_id,
                 leader.peer_id if leader else "",
                 members,
             )
@@ -552,14 +552,16 @@ class CommandService:
             self._changes.propose_open(message.nonce, opening)
 
     def _attach(self, end: ClientConnection, message: Attach) -> None:
-        if message.seen_index <= self._replica.applied_index:
+        if message.seen_index <= self._replica.machine.applied_index:
             self._attach_now(end, message)
         elif not self._requests.when_caught_up(end, lambda: self._attach_now(end, message)):
             end.fail("too many of the client's requests are waiting for this replica to catch up")
 
     def _attach_now(self, end: ClientConnection, message: Attach) -> None:
-        is_possible = message.seen_index <= self._replica.applied_index
-        if not is_possible or not self._replica.may_attach(message.session, message.secret, end.peer_id):
+        is_possible = message.seen_index <= self._replica.machine.applied_index
+        if not is_possible or not self._replica.machine.sessions.may_attach(
+            message.session, message.secret, end.peer_id
+        ):
             end.deliver(Gone(message.session))
             return
         newest = self._by_session.get(message.session)
@@ -568,9 +570,11 @@ class CommandService:
         end.sessions.add(message.session)
         self._by_session[message.session] = end
         self._keepalives.session_attached()
-        if self._replica.awaits_sessions():  # the client may have missed the roll call while it changed replicas
+        if (
+            self._replica.machine.session_runner.roll_calls.is_any_awaited()
+        ):  # the client may have missed the roll call while it changed replicas
             self._keepalives.call_roll()
-        end.deliver(Attached(message.session, self._replica.applied_index))
+        end.deliver(Attached(message.session, self._replica.machine.applied_index))
 
     def _is_attached(self, end: ClientConnection, session: int) -> bool:
         """Return whether ``end`` is the current connection of ``session``.
@@ -591,12 +595,12 @@ class CommandService:
     def _submit(self, end: ClientConnection, message: Submit) -> None:
         if not self._is_attached(end, message.session):
             return
-        if message.payload == ACKNOWLEDGEMENT and not self._replica.has_grants(
+        if message.payload == ACKNOWLEDGEMENT and not self._replica.machine.answers.has_grants(
             message.session, message.acked_below, message.kept
         ):
             # This acknowledgement covers no grant, so it needs no log entry. The client's next command repeats it.
             # The client acknowledges every answer, because it cannot tell which are grants.
-            index = self._replica.applied_index
+            index = self._replica.machine.applied_index
             end.deliver(Answer(message.session, message.sequence, index, AnswerKind.VALUE, ACKNOWLEDGEMENT_ANSWER))
             return
         refusal = self._refusal(end, "submit", message.payload)
@@ -621,14 +625,14 @@ class CommandService:
     def _is_new(self, message: Submit) -> bool:
         """Return whether a command can still be refused, because the cluster has not applied an earlier copy of it."""
         try:
-            return self._replica.stored(message.session, message.sequence) is StoredState.UNKNOWN
+            return self._replica.intake.stored(message.session, message.sequence) is StoredState.UNKNOWN
         except errors.SessionLost:
             return False
 
     def _refusal(self, end: ClientConnection, verb: str, payload: bytes) -> errors.Refused | None:
         if self._authority is None:
             return None
-        return refusal(self._authority, self._replica.decode, end.peer_id, end.rank, verb, payload)
+        return refusal(self._authority, self._replica.intake.admission.decode, end.peer_id, end.rank, verb, payload)
 
     def _withdraw(self, end: ClientConnection, message: Withdraw) -> None:
         if not self._is_attached(end, message.session):
@@ -660,12 +664,12 @@ class CommandService:
         if call.method in RELAY_CALLS and self.relay is not None:
             end.deliver(self.relay.answer(end, call, self._changes.close_once))
         elif call.method == CHECKS_ORDER:
-            end.deliver(Response(call.request, 0, pack_bytes(self._replica.level >= levels.CHECKS_ORDER)))
+            end.deliver(Response(call.request, 0, pack_bytes(self._replica.machine.state.level >= levels.CHECKS_ORDER)))
         elif call.method == PLUGIN_VERSION and call.arguments.get("name") == SYSTEM and end in self._relayed:
             self._relayed[end].send(call)  # this member may not have applied the entry that raised the level
         elif call.method == PLUGIN_VERSION:
             name = call.arguments.get("name")
-            standing = self._replica.version_standing(name if isinstance(name, str) else "")
+            standing = self._replica.maintenance.version_standing(name if isinstance(name, str) else "")
             end.deliver(Response(call.request, 0, pack_bytes(list(standing))))
         elif call.method == COMPARE_TYPES:
             reply = compare_types(self._replica, end, call)
@@ -696,7 +700,7 @@ class CommandService:
         self._watches.applied()
         self._requests.applied()
         if tickets or self._watches.is_any_open:
-            self._replica.attend()
+            self._replica.intake.attend()
 
     def _look_again(self) -> None:
         """Recheck all sessions and unanswered commands after the state was replaced, for example by a snapshot.
@@ -706,9 +710,9 @@ class CommandService:
         """
         for session in list(self._by_session):
             try:
-                self._replica.stored(session, 0)
+                self._replica.intake.stored(session, 0)
             except errors.SessionLost:
-                self._session_event(self._replica.applied_index, SessionEvent("ended", session))
+                self._session_event(self._replica.machine.applied_index, SessionEvent("ended", session))
                 self._watch_process_of(session)  # the session may only have been revoked
         self._commands.recheck_all()
         if self._keepalives.is_unanswered:  # the state keeps no answers to keepalives, so the clients must repeat them
@@ -750,7 +754,9 @@ class CommandService:
         """Close a revoked session, which no connection has any more, as soon as its process has exited (SAFETY 71)."""
         # The connection's presence id must not be used. For a relayed client it names a file lock on another host, and
         # that lock would look free here. The replica lists only the sessions of its own host.
-        self._dead_processes.lost_link([session], self._replica.presences().get(session, ""))
+        self._dead_processes.lost_link(
+            [session], self._replica.machine.sessions.presences(self.peer_id).get(session, "")
+        )
 
     def _tell_leader(self, leader: LeaderInfo | None) -> None:
         says = LeaderIs(leader.peer_id, leader.addresses[:MAX_ADDRESSES]) if leader is not None else LeaderIs("", ())
@@ -759,7 +765,7 @@ class CommandService:
                 end.deliver(says)
 
     def _gate_opened(self) -> None:
-        self._tell_leader(self._replica.leader)  # clients then forget the reason, and repeat their keepalives
+        self._tell_leader(self._replica.roster.leader)  # clients then forget the reason, and repeat their keepalives
         self._propose_now(self._changes.retry_all())
 
     def leader_changed(self, leader: LeaderInfo | None) -> None:

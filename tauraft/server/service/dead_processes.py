@@ -77,8 +77,11 @@ class DeadProcesses:
         to the other member in the meantime may not have been reported to ``lost_link``, which normally starts a check.
         """
         if self._has_ended is not None:
-            self._suspects.update(self._replica.presences())
+            self._suspects.update(self._presences())
             self._new_suspects.set()
+
+    def _presences(self) -> dict[int, str]:
+        return self._replica.machine.sessions.presences(self._replica.roster.peer_id)
 
     def session_ended(self, session: int) -> None:
         self._suspects.pop(session, None)
@@ -89,8 +92,8 @@ class DeadProcesses:
     async def run(self) -> None:
         if self._has_ended is None:
             return
-        await confirm_read(self._replica)
-        self._suspects = {**self._replica.presences(), **self._suspects}
+        await confirm_read(self._replica.intake)
+        self._suspects = {**self._presences(), **self._suspects}
         self._left = set(self._look(self._has_ended))
         self._begin_waiting()
         pause_s = FIRST_PAUSE_S

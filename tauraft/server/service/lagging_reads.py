@@ -33,8 +33,8 @@ class LaggingReads(Generic[R]):
 
     def time_needed_ns(self, seen_now_ns: int) -> int:
         """Return the earliest cluster time at which a query may run now, if its client has seen ``seen_now_ns``."""
-        estimate_ns = self._replica.now_of_reads_ns(0)
-        return max(estimate_ns - self._replica.read_lag_ns, min(seen_now_ns, estimate_ns))
+        estimate_ns = self._replica.leading.now_of_reads_ns(0)
+        return max(estimate_ns - self._replica.leading.read_lag_ns, min(seen_now_ns, estimate_ns))
 
     def add(self, needed_ns: int, read: R) -> None:
         must_propose = not self._reads or needed_ns > self._proposed_ns
@@ -44,7 +44,7 @@ class LaggingReads(Generic[R]):
 
     def take_due(self) -> list[R]:
         """Remove and return the reads whose time has been applied."""
-        applied_ns = self._replica.applied_now_ns
+        applied_ns = self._replica.machine.state.now_ns
         return self._take(lambda needed_ns, _: needed_ns <= applied_ns)
 
     def sweep(self, is_abandoned: Callable[[R], bool]) -> list[R]:
@@ -54,9 +54,11 @@ class LaggingReads(Generic[R]):
         """
         replica = self._replica
         # A new leader may be far behind the time that its predecessor told this replica, so do not wait for that time.
-        estimate_ns = replica.now_of_reads_ns(0)
+        estimate_ns = replica.leading.now_of_reads_ns(0)
         self._reads = [(min(needed_ns, estimate_ns), read) for needed_ns, read in self._reads]
-        taken = self.take_due() + self._take(lambda _, read: replica.suspension is not None or is_abandoned(read))
+        taken = self.take_due() + self._take(
+            lambda _, read: replica.availability.suspension is not None or is_abandoned(read)
+        )
         if self._reads:
             self._propose()
         return taken
@@ -72,6 +74,6 @@ class LaggingReads(Generic[R]):
         return taken
 
     def _propose(self) -> None:
-        self._proposed_ns = self._replica.now_of_reads_ns(0)
+        self._proposed_ns = self._replica.leading.now_of_reads_ns(0)
         with suppress(TauraftError):  # if there is no leader, or the command does not fit, the next sweep tries again
-            self._replica.propose([Item(0, 0, 0, 0, encode_message(Tick()))])
+            self._replica.intake.propose([Item(0, 0, 0, 0, encode_message(Tick()))])

@@ -89,7 +89,7 @@ class PendingCommands:
             self._drop(key)
         limit = self._renewal_limit if is_renewal(item) else self._limit
         pending = _Pending(end, item, is_withdrawal, limit, self._clock())
-        suspension = self._replica.suspension
+        suspension = self._replica.availability.suspension
         if suspension is not None:
             end.deliver(failure(0, *key, error=suspension.error()))
             return False
@@ -105,7 +105,7 @@ class PendingCommands:
 
     def answer(self, index: int, outcomes: Iterable[Outcome]) -> None:
         """Send the outcomes of the log entry at ``index`` to the clients that wait for them."""
-        if self._replica.gate.reason:
+        if self._replica.availability.gate.reason:
             self._withhold(outcomes)
             return
         # Hold each answer back until we know whether the next is for the same client, so that they can share a write.
@@ -121,7 +121,9 @@ class PendingCommands:
             if last is not None:
                 last[0].deliver(last[1], is_followed=last[0] is pending.end)
             is_own_error = outcome.kind is AnswerKind.ERROR and type(pending.end) is LocalConnection
-            data = self._replica.explained(outcome) if is_own_error else outcome.data
+            data = outcome.data
+            if is_own_error:
+                data = self._replica.machine.diagnostics.explanations.added_to(outcome.session, outcome.sequence, data)
             last = pending.end, Answer(outcome.session, outcome.sequence, index, outcome.kind, data)
         if last is not None:
             last[0].deliver(last[1])
@@ -179,9 +181,9 @@ class PendingCommands:
         """Return the pending commands that do not wait for other code. The caller must propose them again."""
         replica, due = self._replica, []
         for one in self.pending.values():
-            if replica.awaited_code(one.item.payload, needs_leader=True):
+            if replica.maintenance.releases.awaited_code(one.item.payload, needs_leader=True):
                 one.next_try_ns = 0
-            elif not replica.awaits_upgrade(one.item.payload):
+            elif not replica.maintenance.upgrades.is_awaited_by(one.item.payload):
                 due.append(one)
         for pending in due:
             pending.is_proposed = True
@@ -208,24 +210,24 @@ class PendingCommands:
 
     def _look(self, key: Key, pending: _Pending) -> bool:
         """Answer a command from the applied state if possible. Return True if it still has to be proposed."""
-        if self._replica.gate.reason:  # SAFETY 109
+        if self._replica.availability.gate.reason:  # SAFETY 109
             pending.next_try_ns = self._clock() + SWEEP_NS
             self._sweep_soon()
             return False
         try:
-            stored = self._replica.stored(*key)
+            stored = self._replica.intake.stored(*key)
         except errors.SessionLost:
             self._drop(key)
             pending.end.deliver(Gone(key[0]))
             return False
         if stored is StoredState.UNKNOWN:
-            if cause := self._replica.awaited_code(pending.item.payload, needs_leader=True):
+            if cause := self._replica.maintenance.releases.awaited_code(pending.item.payload, needs_leader=True):
                 self._drop(key)  # the client sends it again (SAFETY 118)
                 error = errors.PluginOutdated.of(cause, may_have_run=pending.is_proposed or pending.tries > 0)
                 pending.end.deliver(failure(0, *key, error=error))
                 self.on_outdated(pending.end)
                 return False
-            if not self._replica.awaits_upgrade(pending.item.payload):
+            if not self._replica.maintenance.upgrades.is_awaited_by(pending.item.payload):
                 return True
             # The command waits outside the log, which must not need the plugin's new package yet (SAFETY 94).
             pending.next_try_ns = self._clock() + SWEEP_NS
@@ -235,7 +237,7 @@ class PendingCommands:
             if pending.kind is Withdraw and stored.kind is AnswerKind.VALUE:
                 return True
             self._drop(key)
-            pending.end.deliver(Answer(*key, self._replica.applied_index, stored.kind, stored.data))
+            pending.end.deliver(Answer(*key, self._replica.machine.applied_index, stored.kind, stored.data))
             return False
         if stored is StoredState.DEFERRED:
             # A client that is told of a wait would go on after a background command, and give up a mere try.
@@ -244,7 +246,7 @@ class PendingCommands:
         if stored is StoredState.WAITING and pending.kind is Submit:
             del self.pending[key]
             self.tickets[key] = pending
-            pending.end.deliver(Waiting(*key, self._replica.applied_index))
+            pending.end.deliver(Waiting(*key, self._replica.machine.applied_index))
             return False
         if stored is StoredState.POSTPONED and pending.kind is Submit:
             # Do not report that it waits. The client would assume that it has run, and was found to be blocked.

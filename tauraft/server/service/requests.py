@@ -33,7 +33,7 @@ from tauraft.server.service.fair_limit import FairLimit, too_many
 from tauraft.server.service.lagging_reads import LaggingReads
 from tauraft.server.service.sql_limits import SqlLimits
 from tauraft.server.service.type_checks import misfit
-from tauraft.server.state_machine import Behind, PluginErrors, explain
+from tauraft.server.state_machine import Behind, PluginErrors, explain, levels
 from tauraft.util.names import SYSTEM
 
 MAX_CALLS: Final = 64
@@ -95,19 +95,21 @@ class Requests:
     # Queries.
 
     def ask(self, end: ClientConnection, ask: Ask) -> None:
-        suspension = self._replica.suspension
+        suspension = self._replica.availability.suspension
         if suspension is not None and not (suspension.serves_stale and ask.consistency == "stale"):
             self.fail(end, ask.request, suspension.error())
             return
         if self._authority is not None:
-            forbidden = refusal(self._authority, self._replica.decode, end.peer_id, end.rank, "query", ask.payload)
+            forbidden = refusal(
+                self._authority, self._replica.intake.admission.decode, end.peer_id, end.rank, "query", ask.payload
+            )
             if forbidden is not None:
                 self.fail(end, ask.request, forbidden)
                 return
         if end.differences and (refused := misfit(self._replica, end, ask.payload)) is not None:
             self.fail(end, ask.request, refused)
-        elif ask.consistency == "stale" and ask.seen_index <= self._replica.applied_index:
-            self._replica.attend()
+        elif ask.consistency == "stale" and ask.seen_index <= self._replica.machine.applied_index:
+            self._replica.intake.attend()
             self._serve(end, ask)
         elif not self.when_caught_up(
             end, partial(self._serve, end, ask), len(ask.payload), partial(self.fail, end, ask.request)
@@ -134,13 +136,13 @@ class Requests:
 
     def confirm(self) -> None:
         """Request a single read index for all waiting requests."""
-        if self._unconfirmed and self._replica.leader is not None and not self._replica.gate.reason:
+        if self._unconfirmed and self._replica.roster.leader is not None and not self._replica.availability.gate.reason:
             self._try_again()
         if self._waiting:
             asked, self._waiting = self._waiting, []
             self._asks += 1
             self.asked[self._asks] = self._sweeps
-            self._replica.read_index(partial(self._confirmed, asked, self._asks))
+            self._replica.intake.read_index(partial(self._confirmed, asked, self._asks))
 
     def _try_again(self) -> None:
         self._waiting, self._unconfirmed = self._unconfirmed + self._waiting, []
@@ -161,9 +163,9 @@ class Requests:
 
     def _confirmed(self, asked: list[_Waiting], number: int, index: int | None) -> None:
         self.asked.pop(number, None)
-        if self._replica.gate.reason:
+        if self._replica.availability.gate.reason:
             index = None  # SAFETY 109
-        suspension = self._replica.suspension if index is None else None
+        suspension = self._replica.availability.suspension if index is None else None
         for waiting in asked:
             if index is None and not waiting.end.is_closed and (suspension is None or waiting.refuse is None):
                 self._keep_waiting(waiting)
@@ -198,16 +200,16 @@ class Requests:
     def _resume_behind(self) -> None:
         replica, behind, self._behind = self._replica, self._behind, []
         for why, waiting in behind:
-            is_over = why.enough_ns is not None and why.enough_ns <= replica.applied_now_ns
-            is_over = is_over or not replica.has_overdue_data(why.plugin, why.data_ns)
-            if is_over or waiting.end.is_closed or replica.suspension:
-                self._end_wait(waiting, replica.suspension)
+            is_over = why.enough_ns is not None and why.enough_ns <= replica.machine.state.now_ns
+            is_over = is_over or not replica.machine.state.lanes.has_overdue_data(why.plugin, why.data_ns)
+            if is_over or waiting.end.is_closed or replica.availability.suspension:
+                self._end_wait(waiting, replica.availability.suspension)
             else:
                 self._behind.append((why, waiting))
 
     def _resume(self, lagging: list[_Waiting]) -> None:
         for waiting in lagging:
-            self._end_wait(waiting, self._replica.suspension)
+            self._end_wait(waiting, self._replica.availability.suspension)
 
     def _serve(self, end: ClientConnection, ask: Ask, *, has_lagged: bool = False, has_waited: bool = False) -> None:
         """Run a query once the connection has buffer space for its answer.
@@ -226,10 +228,10 @@ class Requests:
 
     def _serve_now(self, end: ClientConnection, ask: Ask, has_lagged: bool, has_waited: bool) -> None:
         replica = self._replica
-        if (suspension := replica.suspension) is not None and not suspension.serves_stale:
+        if (suspension := replica.availability.suspension) is not None and not suspension.serves_stale:
             end.turn_away(suspension.reason)  # the suspension began while the query was postponed
             return
-        index = replica.applied_index
+        index = replica.machine.applied_index
         if ask.seen_index > index:
             # This replica has applied everything committed, so the cluster never reached that index.
             future = errors.InvalidArgument(
@@ -239,17 +241,18 @@ class Requests:
             )
             self.fail(end, ask.request, future)
             return
-        is_stale, time_reads = ask.consistency == "stale", replica.time_reads
-        now_ns = replica.now_of_reads_ns(ask.seen_now_ns) if is_stale else replica.applied_now_ns
+        is_stale, time_reads = ask.consistency == "stale", replica.machine.counts.time_reads
+        now_ns = replica.leading.now_of_reads_ns(ask.seen_now_ns) if is_stale else replica.machine.state.now_ns
         reply: Response | Failed
         is_own = type(end) is LocalConnection  # whether the caller is the program that runs this replica
         try:
-            query, rank = replica.decode(ask.payload), end.rank
+            query, rank = replica.intake.admission.decode(ask.payload), end.rank
             if query.fsm == SYSTEM and isinstance(query, DelegatedQuery):
                 is_own = False
                 if (refused := refused_to_delegate(rank)) is not None:
                     raise refused
-                can_revoke = replica.check_token(query.token_id)
+                replica.machine.system.refuse_if_revoked(query.token_id)
+                can_revoke = replica.machine.state.level >= levels.REVOKES_TOKENS
                 if isinstance(query, CheckToken):
                     end.deliver(Response(ask.request, index, encode_answer(query, can_revoke)))
                     return
@@ -260,7 +263,7 @@ class Requests:
                     raise errors.InvalidCommand(
                         f"an AskFor message must contain exactly one query, got {len(query.queries)}"
                     )
-                rank, query = query.rank, replica.decode(query.queries[0])
+                rank, query = query.rank, replica.intake.admission.decode(query.queries[0])
             if not isinstance(query, Query):
                 raise errors.InvalidCommand(
                     f"expected a Query, got the command {type(query).__name__}; send it with submit()"
@@ -268,29 +271,31 @@ class Requests:
             refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
-            answer = replica.answer(query, now_ns, can_wait=not is_stale and not has_waited, has_lagged=has_lagged)
+            answer = replica.machine.runner.answer(
+                query, now_ns, can_wait=not is_stale and not has_waited, has_lagged=has_lagged
+            )
             data = encode_direct_answer(query, answer)
             # Report the time only if the query has seen it, because the client's later queries wait for that time.
-            reply = Response(ask.request, index, data, now_ns if replica.time_reads != time_reads else 0)
+            reply = Response(ask.request, index, data, now_ns if replica.machine.counts.time_reads != time_reads else 0)
         except Behind as behind:
             self._wait_for_timers(end, ask, has_lagged, behind)
             return
         except Exception as error:  # a plugin's error must not stop the service
-            is_paused = type(error) is errors.PluginSuspended and error.plugin == replica.paused_plugin != ""
-            is_early = type(error) is errors.InvalidCommand and replica.awaits_upgrade(ask.payload)
+            is_paused = type(error) is errors.PluginSuspended and error.plugin == replica.machine.state.paused != ""
+            is_early = type(error) is errors.InvalidCommand and replica.maintenance.upgrades.is_awaited_by(ask.payload)
             if (is_paused or is_early) and self._shares.try_acquire(end, len(ask.payload)):
                 again, refuse = partial(self._serve, end, ask), partial(self.fail, end, ask.request)
                 self._paused.append(_Waiting(end, len(ask.payload), again, refuse))
                 self._retry_soon()
                 return
             if type(error) is errors.InvalidCommand and (
-                cause := replica.awaited_code(ask.payload, needs_leader=False)
+                cause := replica.maintenance.releases.awaited_code(ask.payload, needs_leader=False)
             ):
                 self.fail(end, ask.request, errors.PluginOutdated.of(cause))
                 self.on_outdated(end)
                 return
             reply = Failed(ask.request, 0, 0, self._failure_of_query(error, is_own))
-        may_lag = replica.time_reads != time_reads and not is_stale and not has_lagged
+        may_lag = replica.machine.counts.time_reads != time_reads and not is_stale and not has_lagged
         if not may_lag or (needed_ns := self._lagging.time_needed_ns(ask.seen_now_ns)) <= now_ns:
             end.deliver(reply)
         elif self._shares.try_acquire(end, len(ask.payload)):
@@ -375,7 +380,7 @@ class Requests:
             if len(data) > MAX_ANSWER_BYTES:
                 self.fail(end, call.request, errors.TooLarge("the answer is too large for one message"))
             else:
-                end.deliver(Response(call.request, self._replica.applied_index, data))
+                end.deliver(Response(call.request, self._replica.machine.applied_index, data))
         finally:
             end.calls -= 1
 

@@ -26,7 +26,9 @@ def compare_types(replica: ServedReplica, end: ClientConnection, call: Call) -> 
         asked = _layouts(call)
     except CodecError as error:
         return failure(call.request, 0, 0, error=errors.InvalidCommand(f"{call.method}: {error}; nothing changed"))
-    kinds = {(kind.fsm, kind.tag): kind for kind in replica.message_classes({fsm for fsm, _ in asked})}
+    registry, plugins = replica.machine.registry, {fsm for fsm, _ in asked}
+    classes = [registry.class_of(name, version) for name, version, _ in registry.supported() if name in plugins]
+    kinds = {(kind.fsm, kind.tag): kind for fsm in classes for kind in fsm.messages()}
     answers = []
     for name, (message, answer) in asked.items():
         own = own_types(kinds[name], True).get(name) if name in kinds else None
@@ -51,7 +53,7 @@ def misfit(
                 f"the caller and the cluster have different types for {'/'.join(name)}: {end.differences[name]}; "
                 f"nothing changed. {ADVICE}"
             )
-        message = replica.decode(payload)
+        message = replica.intake.admission.decode(payload)
     except (CodecError, errors.InvalidCommand):
         return None  # validation rejects the message later
     parts = [part for field in message.encoded_parts for part in getattr(message, field) if depth < MAX_PART_DEPTH]

@@ -163,7 +163,7 @@ class WatchService:
 
     @property
     def _log(self) -> ChangeLog:
-        return self._replica.change_log
+        return self._replica.machine.change_log
 
     @property
     def is_any_open(self) -> bool:
@@ -193,7 +193,7 @@ class WatchService:
         # A resumed watch starts at once if its table exists. Otherwise it first obtains a read index, because a replica
         # that has just started may not have applied the entry that created the table. It also waits for one while
         # the rows may be wrong (SAFETY 99).
-        suspension = self._replica.suspension
+        suspension = self._replica.availability.suspension
         is_trusted = suspension is None or suspension.serves_stale
         if message.start is WatchStart.CURSOR and is_trusted and self._log.table(message.table) is not None:
             self._begin(watcher)
@@ -248,9 +248,9 @@ class WatchService:
 
     def confirm(self) -> None:
         """Request a single read index for all new watches. Called once in each turn of the event loop."""
-        if self._unconfirmed and self._replica.leader is not None:
+        if self._unconfirmed and self._replica.roster.leader is not None:
             starting, self._unconfirmed = list(self._unconfirmed), {}
-            self._replica.read_index(lambda index: self._confirmed(starting, index))
+            self._replica.intake.read_index(lambda index: self._confirmed(starting, index))
 
     def _confirmed(self, starting: list[_Watcher], index: int | None) -> None:
         starting = [watcher for watcher in starting if not watcher.is_over]
@@ -280,13 +280,15 @@ class WatchService:
                 )
                 self._end(watcher, future)
                 return
-            case WatchStart.CURSOR if message.cluster_id != self._replica.cluster_id:
+            case WatchStart.CURSOR if message.cluster_id != self._replica.roster.cluster_id:
                 watcher.state_revision = log.revision
             case WatchStart.REVISION | WatchStart.CURSOR:
                 watcher.position = message.since
         watcher.told = watcher.position
         watcher.link.end.deliver(
-            Watching(message.watch, watcher.position, self._replica.applied_index, self._replica.cluster_id)
+            Watching(
+                message.watch, watcher.position, self._replica.machine.applied_index, self._replica.roster.cluster_id
+            )
         )
         self._queue(watcher)
 
@@ -376,7 +378,7 @@ class WatchService:
     # ---- live watchers: after each entry ----
 
     def applied(self) -> None:
-        log = self._replica.change_log
+        log = self._replica.machine.change_log
         if self._before_timers:
             for watcher in [watcher for watcher in self._before_timers if not self._has_overdue_rows(watcher)]:
                 del self._before_timers[watcher]
@@ -603,7 +605,7 @@ class WatchService:
     def _has_overdue_rows(self, watcher: _Watcher) -> bool:
         """Return whether the watched table may have rows whose time is over, which no state may show (SAFETY 123)."""
         data_ns = self._log.data_ns if watcher.state_ns is None else watcher.state_ns
-        return self._replica.has_overdue_data(watcher.message.table.partition("/")[0], data_ns)
+        return self._replica.machine.state.lanes.has_overdue_data(watcher.message.table.partition("/")[0], data_ns)
 
     def _ends_at_kept_key(self, watcher: _Watcher, keys: Iterable[Any]) -> bool:
         """End the watch of a range, and return True, if this code cannot tell whether one of ``keys`` is in it."""
@@ -685,4 +687,4 @@ class WatchService:
         watcher.sent += len(data)
         watcher.link.in_flight += len(data)
         watcher.told = watcher.position if revision is None else revision
-        watcher.link.end.deliver(Events(watcher.number, watcher.told, self._replica.applied_index, data))
+        watcher.link.end.deliver(Events(watcher.number, watcher.told, self._replica.machine.applied_index, data))

@@ -104,13 +104,15 @@ class Situation:
     async def run(self) -> tuple[str, str]:
         """Return the standing of the member if it is already running, and what its writer does."""
         replica = Stub(
-            namespace="/raft/test",
-            cluster_id=bytes.fromhex(OWN),
-            peer_id="me",
+            roster=Stub(
+                namespace="/raft/test",
+                cluster_id=bytes.fromhex(OWN),
+                peer_id="me",
+                is_removed=False,
+                whereabouts=Stub(host="host"),
+            ),
             clock=CLOCK,
-            is_removed=False,
-            upkeep=Stub(whereabouts=Stub(host="host")),
-            machine=Stub(revision=self.revision, has_data=True, applied_term=0),
+            machine=Stub(state=Stub(revision=self.revision, has_data=True), applied_term=0),
             raft=Stub(leader="me" if self.has_leader else None, term=0, last_index=2, log=Stub(last_term=0)),
         )
         writer = self.writer = BackupWriter(replica, Stub(), self.folder, Random(0), interval_s=1, keep=1)

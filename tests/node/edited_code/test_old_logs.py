@@ -81,9 +81,9 @@ def test_the_old_entries_are_discarded_once_the_log_has_effects(author, monkeypa
             with author.start(max_level=None) as cluster:
                 wait_until(lambda: cluster.status().level >= levels.LOGS_EFFECTS, "the new level")
                 cluster.snapshot()
-                assert cluster._host.replica.log_store.first_index == 1
+                assert cluster._host.replica.log.store.first_index == 1
     with author.start(max_level=None) as cluster:
-        store = cluster._host.replica.log_store
+        store = cluster._host.replica.log.store
         wait_until(lambda: store.first_index > 1, "the old entries are discarded")
         cluster.submit(author.seats.reserve("b"))
     author.file(evidence_file.FILE).unlink()

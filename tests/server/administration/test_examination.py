@@ -14,7 +14,7 @@ from tauraft.facade.doctor.findings import examination
 from tauraft.node import facts
 from tauraft.server.administration.administration import Administration
 from tauraft.server.administration.node_services import NodeServices
-from tauraft.server.replica.service_interface import LeaderInfo
+from tauraft.server.replica import LeaderInfo
 from tauraft.simulator.world import World
 from tauraft.storage.file_system import RealFile
 from tauraft.transport.transport import PeerUnreachable

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tauraft.server.administration import report
-from tauraft.server.replica.maintenance.periodic import Whereabouts
+from tauraft.server.replica.roster import Whereabouts
 from tests.server.replica.cluster import Cluster
 
 
@@ -20,7 +20,7 @@ from tests.server.replica.cluster import Cluster
 def test_every_replica_warns_if_a_majority_shares_one_disk(disks: str, said: str | None) -> None:
     cluster = Cluster("abc").start()
     for letter, disk in zip("abc", disks, strict=True):
-        cluster[letter].upkeep.whereabouts = Whereabouts((), letter, f"machine of {disk}", disk)
+        cluster[letter].roster.whereabouts = Whereabouts((), letter, f"machine of {disk}", disk)
     cluster.elect("a")
     cluster.tick(30)
     for letter in "abc":
@@ -32,7 +32,7 @@ def test_every_replica_warns_if_a_majority_shares_one_disk(disks: str, said: str
 def test_equal_device_numbers_on_different_hosts_count_as_different_disks() -> None:
     cluster = Cluster("abc").start()
     for letter in "abc":
-        cluster[letter].upkeep.whereabouts = Whereabouts((), letter, f"machine {letter}", "2049")
+        cluster[letter].roster.whereabouts = Whereabouts((), letter, f"machine {letter}", "2049")
     cluster.elect("a")
     cluster.tick(30)
     assert report.status(cluster["a"])["disks"] == report.status(cluster["a"])["hosts"] == 3
@@ -44,8 +44,8 @@ def test_a_loopback_only_node_warns_if_members_run_on_other_hosts(machine: str, 
     """The node was configured to `listen` only on the loopback interface."""
     cluster = Cluster("abc").start()
     for letter in "bc":
-        cluster[letter].upkeep.whereabouts = Whereabouts(("/ip4/10.0.0.6/tcp/4001",), letter, machine, letter)
-    cluster["a"].upkeep.whereabouts = Whereabouts(("/ip4/127.0.0.1/tcp/36807",), "a", "one machine", "a")
+        cluster[letter].roster.whereabouts = Whereabouts(("/ip4/10.0.0.6/tcp/4001",), letter, machine, letter)
+    cluster["a"].roster.whereabouts = Whereabouts(("/ip4/127.0.0.1/tcp/36807",), "a", "one machine", "a")
     cluster.elect("a")
     cluster.tick(30)
     said = [

@@ -12,7 +12,7 @@ import trio.testing
 from tauraft import errors
 from tauraft.protocol import Response, encode
 from tauraft.server.administration.forwarding import ask_member
-from tauraft.server.replica.service_interface import LeaderInfo
+from tauraft.server.replica import LeaderInfo
 from tauraft.server.service.connections import not_served
 from tauraft.transport.transport import CONNECT_TIMEOUT_S, PeerUnreachable, StreamClosed, Transport
 

@@ -26,7 +26,7 @@ def measured(replica: Replica, name: str) -> float:
 
 def write(replica: Replica, times: int = 1) -> None:
     for _ in range(times):
-        replica.propose([Item(1, next(SEQUENCES), 0, 0, encode_message(Barrier()))])
+        replica.intake.propose([Item(1, next(SEQUENCES), 0, 0, encode_message(Barrier()))])
 
 
 def test_entries_behind_grows_on_a_follower_that_gets_only_heartbeats() -> None:

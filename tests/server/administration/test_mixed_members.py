@@ -26,7 +26,7 @@ async def test_status_says_what_holds_up_a_rolling_plugin_upgrade(
     system = replica.machine.system
     await world.wait_until(lambda: len(system.replicas) == 3 and NAME in system.manifest)
     assert world.nodes[2].replica is not None
-    name = report.name_of(replica, world.nodes[2].replica.me)  # type: ignore[attr-defined]
+    name = replica.roster.name_of(world.nodes[2].replica.roster.me)
     (warning,) = [text for text in report.warnings(replica) if NAME in text]
     assert f"version 2 is not active, and version 1 stays in use: {expected.format(last=name)}" in warning
 

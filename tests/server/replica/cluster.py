@@ -14,10 +14,10 @@ from typing import Any
 import trio
 
 from tauraft.core.messages import Member
-from tauraft.server.replica.maintenance.periodic import Whereabouts
 from tauraft.server.replica.opening import ReplicaConfig, open_replica
 from tauraft.server.replica.pacer import Timing
 from tauraft.server.replica.replica import Replica
+from tauraft.server.replica.roster import Whereabouts
 from tauraft.server.replica.snapshots.mover import SnapshotMover
 from tauraft.server.state_machine.registry import load_plugins
 from tauraft.storage.member_record import MemberRecord, save_halted
@@ -158,7 +158,7 @@ class Cluster:
     def elect(self, letter: str) -> Replica:
         self[letter].raft.campaign()
         self.pump()
-        assert self[letter].is_leader
+        assert self[letter].roster.is_leader
         return self[letter]
 
 

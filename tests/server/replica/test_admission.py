@@ -33,12 +33,12 @@ def test_a_command_that_no_replica_could_apply_never_enters_the_log(what: str) -
     leader = cluster.elect("a")
     cluster.tick(2)
     with pytest.raises(InvalidCommand):
-        leader.propose([REFUSED[what]])
+        leader.intake.propose([REFUSED[what]])
     end = leader.raft.log.last_index
     leader.frames_received("b", [wire.pack(wire.FORWARD, [pack_item(REFUSED[what])])])
     leader.turn()
     assert leader.raft.log.last_index == end, "nor when another replica forwards it"
-    leader.propose([Item(0, 0, 0, 0, encode_message(KeepAlive(())))])
+    leader.intake.propose([Item(0, 0, 0, 0, encode_message(KeepAlive(())))])
     cluster.pump()
     assert leader.raft.log.last_index == end + 1
 
@@ -48,9 +48,9 @@ def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remain
     cluster.nodes["c"].max_level = 2
     leader = cluster.start().elect("a")
     cluster.tick(5)
-    leader.admission.admit(Item(5, 1, 0, 0, encode_message(Enqueue("q", b""))))
+    leader.intake.admission.admit(Item(5, 1, 0, 0, encode_message(Enqueue("q", b""))))
     with pytest.raises(InvalidCommand, match="uses the field more"):
-        leader.admission.admit(Item(5, 2, 0, 0, encode_message(Enqueue("q", b"", more=(b"",)))))
+        leader.intake.admission.admit(Item(5, 2, 0, 0, encode_message(Enqueue("q", b"", more=(b"",)))))
 
 
 def test_a_message_of_a_later_level_stays_out_of_the_log_however_it_is_sent() -> None:
@@ -58,12 +58,12 @@ def test_a_message_of_a_later_level_stays_out_of_the_log_however_it_is_sent() ->
     cluster.nodes["c"].max_level = 2
     leader = cluster.start().elect("a")
     cluster.tick(5)
-    leader.admission.admit(Item(0, 0, 0, 0, encode_message(Retire("acme.counter"))))
+    leader.intake.admission.admit(Item(0, 0, 0, 0, encode_message(Retire("acme.counter"))))
     for message, level in ((SetQuota(0, False), 3), (NoteAbsence("b", 1, False), 4)):
         payload = encode_message(message)
         for session, sent in ((0, payload), (5, payload), (5, encode_message(Transaction((payload,))))):
             with pytest.raises(InvalidCommand, match=f"{message.tag} needs cluster level {level}"):
-                leader.admission.admit(Item(session, 1, 0, 0, sent))
+                leader.intake.admission.admit(Item(session, 1, 0, 0, sent))
 
 
 def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> None:
@@ -77,27 +77,27 @@ def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> No
     nothing = Item(0, 0, 0, 0, encode_message(KeepAlive(())))
     cluster.drops = lambda sender, to, frame: "a" in (sender, to)
     for _ in range(5):
-        first.propose([nothing])
+        first.intake.propose([nothing])
         cluster.pump()
     for letter in "bc":
         cluster[letter].raft.forget_leader()
     second = cluster.elect("b")
     for _ in range(3):
         cluster.tick(20)
-        second.propose([nothing])
+        second.intake.propose([nothing])
         cluster.pump()
     cluster.drops = lambda sender, to, frame: to == "a" and is_heartbeat(frame)
-    second.raft.forget_progress(first.me)
+    second.raft.forget_progress(first.roster.me)
     cluster.pump()
     cluster.drops = lambda sender, to, frame: to == "b" or is_heartbeat(frame)
     cluster.clock.now_ns += 50_000_000
-    second.propose([nothing])
+    second.intake.propose([nothing])
     second.raft.send_withheld()
     cluster.pump()
     stamp = second.cluster_clock.stamp()[0]
     assert first.machine.state.now_ns < stamp, "the last entry is not committed"
     assert first.raft.log.last_index == second.raft.log.last_index
-    assert first._log.store.read(stop := first.raft.log.last_index, stop + 1, 1)[0].kind is EntryKind.BATCH
+    assert first.log.store.read(stop := first.raft.log.last_index, stop + 1, 1)[0].kind is EntryKind.BATCH
     cluster.drops = lambda sender, to, frame: False
     for letter in "bc":
         cluster[letter].raft.become_follower(second.raft.term, None)
@@ -116,7 +116,7 @@ def test_a_full_queue_reports_what_it_refuses(
     cluster.tick(2)
     monkeypatch.setattr(proposals, "MAX_QUEUED_ITEMS", 0)
     items = [Item(0, 0, 0, 0, encode_message(message)) for message in (Tick(), KeepAlive(()))]
-    assert [item.message for item in leader.propose(items)] == [Tick()]
+    assert [item.message for item in leader.intake.propose(items)] == [Tick()]
     with pytest.raises(Overloaded):
         leader.propose_system(Tick())
     leader.frames_received("b", [wire.pack(wire.FORWARD, list(map(pack_item, items)))])

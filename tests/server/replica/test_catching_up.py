@@ -97,7 +97,7 @@ def catches_up(slow: Callable[[World, SimulatedNode], None], *, replicas: int, a
                 if node.replica is None or now is None or now.replica is None:
                     return False
                 installed.setdefault(node.peer_id, set()).add(node.replica.machine.generation)
-                return now.replica.applied_index - node.replica.applied_index < 150
+                return now.replica.machine.applied_index - node.replica.machine.applied_index < 150
 
             await world.wait_until(lambda: all(map(has_caught_up, late)), 60)
             nursery.cancel_scope.cancel()

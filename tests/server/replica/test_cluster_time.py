@@ -22,10 +22,10 @@ async def passed(world: World, seconds: float) -> float:
     """Sleep for ``seconds``, and return how far the cluster clock has advanced."""
     leader = world.leader
     assert leader is not None
-    before = leader.replica.now_of_reads_ns(0)
+    before = leader.replica.leading.now_of_reads_ns(0)
     await trio.sleep(seconds)
     assert world.leader is leader
-    return (leader.replica.now_of_reads_ns(0) - before) / 1e9
+    return (leader.replica.leading.now_of_reads_ns(0) - before) / 1e9
 
 
 @pytest.mark.simulation(seed=1)
@@ -91,7 +91,7 @@ async def test_a_lock_granted_after_a_leader_pause_lasts_its_full_ttl(world: Wor
 
 
 async def a_heartbeat_leaves(leader: SimulatedNode) -> None:
-    rounds = leader.replica.leadership.rounds
+    rounds = leader.replica.leading.last.rounds
     number = rounds.number
     while rounds.number == number:
         await trio.sleep(0.0001)

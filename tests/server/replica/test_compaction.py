@@ -33,7 +33,7 @@ async def applied_again(node: SimulatedNode) -> int:
     node.start()
     await node.world.wait_until(lambda: node.replica is not None and node.replica.machine.state.revision >= revision)
     assert node.replica is not None
-    return revision - node.replica.change_log.base
+    return revision - node.replica.machine.change_log.base
 
 
 @pytest.mark.slow
@@ -44,7 +44,7 @@ async def test_snapshots_are_triggered_by_command_count_not_entry_count(world: W
     await world.wait_for_leader()
     await put(world, 3_000)
     for node in world.nodes:
-        assert node.replica is not None and node.replica.applied_index < 400
+        assert node.replica is not None and node.replica.machine.applied_index < 400
         assert await applied_again(node) < 2 * 400
 
 

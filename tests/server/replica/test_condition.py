@@ -14,7 +14,8 @@ from tauraft.server.replica.condition import Condition, Trouble, condition_of
 from tauraft.server.state_machine import Difference, Verdict
 from tests.server.replica.cluster import Cluster
 
-# The columns are the fields of ``Condition``. An x marks those in which the replica differs from a healthy one.
+# The columns are ``Availability.answers_commands`` and the fields of ``Condition``. An x marks those in which the replica
+# differs from a healthy one.
 TABLE = """
                     commands trusted stale lead snapshot doubt differed whole save digests backup versions
 DISK_FULL           x        .       .     .    .        .     .        .     .    .       .      .
@@ -30,10 +31,12 @@ WITHIN_ENTRY        .        .       .     .    .        .     .        x     . 
 DISSOLVED           .        .       .     .    .        .     .        .     .    .       x      .
 """
 FIELDS = [field.name for field in fields(Condition)]
+ROWS = {Trouble[name]: marks for name, *marks in map(str.split, TABLE.splitlines()[2:])}
 RESTRICTED = {
-    Trouble[name]: {field for field, mark in zip(FIELDS, marks, strict=True) if mark == "x"}
-    for name, *marks in map(str.split, TABLE.splitlines()[2:])
+    trouble: {field for field, mark in zip(FIELDS, marks[1:], strict=True) if mark == "x"}
+    for trouble, marks in ROWS.items()
 }
+WITHOUT_COMMANDS = Trouble(sum(trouble.value for trouble, marks in ROWS.items() if marks[0] == "x"))
 
 
 def restrictions(condition):
@@ -43,7 +46,7 @@ def restrictions(condition):
 
 def test_a_healthy_replica_may_do_everything():
     replica = Cluster("abc").start().elect("a")
-    assert restrictions(replica.condition) == set() and replica.suspension is None
+    assert restrictions(replica.availability.condition) == set() and replica.availability.suspension is None
 
 
 @pytest.mark.parametrize("trouble", Trouble)
@@ -57,7 +60,7 @@ def test_a_second_trouble_never_lifts_a_restriction():
 
 
 CAUSES = {
-    Trouble.DISK_FULL: lambda replica: setattr(replica._full_disk, "reason", "/data"),
+    Trouble.DISK_FULL: lambda replica: setattr(replica.output.full_disk, "reason", "/data"),
     Trouble.SPLIT: lambda replica: replica.applying.compare_with_majority(Verdict(1, b"")),
     Trouble.PLUGIN_MISSING: lambda replica: replica.applying.stop(PluginMissing("it is not installed")),
     Trouble.RESYNCING: lambda replica: replica.applying.resync("tauraft.kv"),
@@ -65,14 +68,14 @@ CAUSES = {
 }
 
 
-@pytest.mark.parametrize("trouble", [one for one in Trouble if one in CAUSES or not condition_of(one).accepts_commands])
+@pytest.mark.parametrize("trouble", [one for one in Trouble if one in CAUSES or one & WITHOUT_COMMANDS])
 def test_a_leader_serves_and_leads_as_its_condition_says(trouble):
     replica = Cluster("abc").start().elect("a")
     CAUSES[trouble](replica)
-    condition = replica.condition
+    condition = replica.availability.condition
     assert condition == condition_of(trouble)
-    assert replica.is_leader == condition.may_lead
-    assert (replica.suspension is None and not replica.stopped.is_set()) == condition.accepts_commands
+    assert replica.roster.is_leader == condition.may_lead
+    assert replica.availability.answers_commands == (trouble not in WITHOUT_COMMANDS)
 
 
 def test_the_architecture_page_follows_the_conditions():
@@ -80,6 +83,7 @@ def test_the_architecture_page_follows_the_conditions():
     rows = [line.split(" | ") for line in page.splitlines() if re.match(r"\| `[A-Z_]+`", line)]
     assert rows
     for names, _, *answers, _ in rows:
-        condition = condition_of(Trouble(sum(Trouble[name].value for name in re.findall(r"`(\w+)`", names))))
-        allowed = condition.accepts_commands, condition.serves_stale, condition.may_lead, condition.may_back_up
+        troubles = Trouble(sum(Trouble[name].value for name in re.findall(r"`(\w+)`", names)))
+        condition = condition_of(troubles)
+        allowed = not troubles & WITHOUT_COMMANDS, condition.serves_stale, condition.may_lead, condition.may_back_up
         assert answers == ["yes" if one else "no" for one in allowed], names

@@ -350,19 +350,19 @@ async def test_replicas_suspend_but_do_not_halt_if_no_majority_agrees(world: Wor
         await client.submit(Write(5))
 
         def is_suspended(node: SimulatedNode) -> bool:
-            return node.replica is not None and node.replica.suspension is not None
+            return node.replica is not None and node.replica.availability.suspension is not None
 
         await world.wait_until(lambda: all(map(is_suspended, world.nodes)))
         for node in world.nodes:
             assert node.replica is not None
-            suspension = node.replica.suspension
+            suspension = node.replica.availability.suspension
             assert suspension is not None and not suspension.serves_stale
             with pytest.raises(Suspended, match="no majority"):
-                node.replica.propose([])
+                node.replica.intake.propose([])
         assert not any(map(has_halted, world.nodes))
-        applied = [node.replica.applied_index for node in world.nodes if node.replica is not None]
+        applied = [node.replica.machine.applied_index for node in world.nodes if node.replica is not None]
         await trio.sleep(5)
-        assert applied == [n.replica.applied_index for n in world.nodes if n.replica is not None]
+        assert applied == [n.replica.machine.applied_index for n in world.nodes if n.replica is not None]
 
 
 @pytest.mark.simulation(seed=3)
@@ -379,10 +379,10 @@ async def test_a_suspended_cluster_resumes_once_a_majority_agrees(world: World) 
             await client.submit(Write(5))
         leader = world.nodes[1].replica
         assert leader is not None
-        await world.wait_until(lambda: leader.suspension is not None)
+        await world.wait_until(lambda: leader.availability.suspension is not None)
         world.nodes[2].start()
         await world.wait_until(lambda: has_halted(world.nodes[0]))
-        await world.wait_until(lambda: leader.suspension is None)
+        await world.wait_until(lambda: leader.availability.suspension is None)
     async with world.client() as client:
         await client.opened()
         assert await client.submit(Write(7)) == 7
@@ -407,7 +407,7 @@ async def test_resyncing_followers_elect_a_leader_when_the_leader_dies(world: Wo
         leader.start()
         entry = await client.query(Get("k"))
         assert entry is not None and entry.value == b"w"
-    await world.wait_until(lambda: len({n.replica and n.replica.applied_index for n in world.nodes}) == 1)
+    await world.wait_until(lambda: len({n.replica and n.replica.machine.applied_index for n in world.nodes}) == 1)
     world.observe()
 
 
@@ -433,11 +433,11 @@ async def test_a_waiter_gets_its_lock_even_if_a_resync_skips_the_granting_entry(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait)
             await trio.sleep(4)  # after the first keepalives, and before the next
-            before = replica.applied_index
+            before = replica.machine.applied_index
             replica.applying.resync("tauraft.locks")
             await holder.submit(Release("x", held.token))
             await world.wait_until(lambda: not replica.applying.is_resyncing)
-            assert replica.applied_index == before + 1
+            assert replica.machine.applied_index == before + 1
             await trio.sleep(1)
             assert granted and granted[0].token > held.token
             nursery.cancel_scope.cancel()

@@ -88,7 +88,7 @@ class Rig:
     def send(self, *commands: Any, session: int = 0) -> Item:
         sender = self._sessions[session]
         items = [Item(sender, next(self._sequences[sender]), 0, 0, encode_message(one)) for one in commands]
-        self.leader.propose(items)
+        self.leader.intake.propose(items)
         return items[-1]
 
     def run(self, command: Any, session: int = 0) -> bytes:
@@ -96,10 +96,10 @@ class Rig:
         self.cluster.pump()
         while not self.has_answered(item):
             self.cluster.tick()
-        return self.leader.stored(item.session, item.sequence).data  # type: ignore[union-attr]
+        return self.leader.intake.stored(item.session, item.sequence).data  # type: ignore[union-attr]
 
     def has_answered(self, item: Item) -> bool:
-        return hasattr(self.leader.stored(item.session, item.sequence), "data")
+        return hasattr(self.leader.intake.stored(item.session, item.sequence), "data")
 
     def spend(self, seconds: float) -> Callable[[Any], None]:
         def spend(mill: Mill) -> None:
@@ -181,7 +181,7 @@ def test_a_handler_that_is_only_sometimes_slow_does_not_depose_a_second_leader(r
     rig.run(Mill.grind("oats"))
     rig.send(Mill.grind("rye"))
     cluster.tick(20)
-    (rig.leader,) = (cluster[letter] for letter in "bc" if cluster[letter].is_leader)
+    (rig.leader,) = (cluster[letter] for letter in "bc" if cluster[letter].roster.is_leader)
     term = rig.leader.raft.term
     rig.run(Mill.grind("oats"))
     rig.send(Mill.grind("rye"))

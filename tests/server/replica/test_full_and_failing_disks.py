@@ -36,7 +36,7 @@ async def start(world: World, snapshot_commands: int = 10_000) -> None:
 
 
 def suspended(node: SimulatedNode) -> bool:
-    return node.replica is not None and node.replica.suspension is not None
+    return node.replica is not None and node.replica.availability.suspension is not None
 
 
 @pytest.mark.simulation(seed=11)
@@ -49,7 +49,7 @@ async def test_a_leader_with_a_full_disk_steps_down_and_the_cluster_keeps_servin
         make_full(full)
         await fill(world, client, 30)
         assert suspended(full) and full.is_up
-        assert full.replica is not None and not full.replica.is_leader
+        assert full.replica is not None and not full.replica.roster.is_leader
         leader = await world.wait_for_leader()
         assert leader is not full
         await client.submit(Put("meanwhile", b"2"))
@@ -107,7 +107,10 @@ async def test_a_write_in_flight_when_the_disk_fills_has_an_unknown_outcome(worl
         assert told.value.outcome == "unknown"
         assert node.replica is not None
         # Local callers see this reason in the same sentence as "it may have taken effect (at most once)".
-        assert "disk" in node.replica.unavailable_reason and "effect" not in node.replica.unavailable_reason
+        assert (
+            "disk" in node.replica.availability.unavailable_reason
+            and "effect" not in node.replica.availability.unavailable_reason
+        )
         with pytest.raises(Suspended) as refused:
             await client.submit(Put("later", b"2"))
         assert refused.value.outcome == "not-applied"
@@ -128,11 +131,13 @@ async def test_a_lack_of_descriptors_is_not_reported_as_a_full_disk(world: World
     shortage = failure("/log", OSError(errno.EMFILE, "Too many open files"))
     async with world.client(host=leader) as client:
         await client.opened()
-        with mock.patch.object(here, "_write", side_effect=shortage):
+        with mock.patch.object(here.output, "_write", side_effect=shortage):
             await fill(world, client, 1)
-            await world.wait_until(lambda: there.health.members()[here.me].state.value == "disk-full")
-            assert "descriptors" in there.health.members()[here.me].describe()
-            assert "ulimit -n" in here.suspension.reason and "disk" not in here.suspension.reason
+            await world.wait_until(lambda: there.health.members()[here.roster.me].state.value == "disk-full")
+            assert "descriptors" in there.health.members()[here.roster.me].describe()
+            assert (
+                "ulimit -n" in here.availability.suspension.reason and "disk" not in here.availability.suspension.reason
+            )
         await world.wait_until(lambda: not suspended(node))
     here.snapshots._discarded(leader.peer_id, shortage)
     assert "descriptors" in here.health._snapshot_condition(here.clock.monotonic_ns()).describe()
@@ -284,7 +289,7 @@ async def test_a_voter_whose_tail_may_be_lost_votes_only_after_a_leader_has_resy
         assert world.leader is None, "the third must not lead: it lacks what was acknowledged"
         assert lost.replica is not None
         assert lost.replica.trust.is_tail_suspect
-        assert "the end of its log is damaged or missing" in lost.replica.unavailable_reason
+        assert "the end of its log is damaged or missing" in lost.replica.availability.unavailable_reason
         assert any("does not vote" in line for line in (await lost.administration.call("status", {}))["warnings"])
         leader.start()
         await world.wait_for_leader()
@@ -322,7 +327,7 @@ async def test_a_lone_voter_with_a_learner_refuses_to_start_with_a_damaged_tail(
     async with world.client(ttl_s=60) as client:
         await client.opened()
         assert node.replica is not None
-        node.replica.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, Member("learner", 1)),)))
+        node.replica.intake.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, Member("learner", 1)),)))
         await client.submit(Put("acknowledged", b"x" * 8_000))
     await node.cut_power()
     damage_tail(node)

@@ -207,12 +207,12 @@ def test_a_cloned_member_is_halted_and_the_leader_warns() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     copied = cluster["b"]
-    first = copied._boot
+    first = copied._heartbeats._boot
     for boot in (first, 12345):
-        copied._boot = boot
+        copied._heartbeats._boot = boot
         cluster.tick()
     assert not leader.trust.warnings
-    copied._boot = first
+    copied._heartbeats._boot = first
     with pytest.raises(DataDirectoryError, match="copies of its disk"):
         cluster.tick(2)
     assert "copies of its disk" in leader.trust.warnings["b"]
@@ -271,7 +271,7 @@ def test_a_late_heartbeat_reply_after_a_transfer_causes_no_false_warning() -> No
     cluster["a"].raft.transfer(Member("c", 1))
     cluster.pump()
     leader = cluster["c"]
-    assert leader.is_leader
+    assert leader.roster.is_leader
     late = heartbeat_answers(cluster, "b", "c", hold_back=True)
     # A read triggers a heartbeat before the new leader's first tick. The reply arrives after that tick, when b already
     # has more entries.
@@ -286,10 +286,10 @@ def test_a_late_heartbeat_reply_after_a_transfer_causes_no_false_warning() -> No
 
 
 def hand_over(cluster: Cluster, letter: str) -> None:
-    leader = next(node.replica for node in cluster.nodes.values() if node.replica.is_leader)
+    leader = next(node.replica for node in cluster.nodes.values() if node.replica.roster.is_leader)
     leader.raft.transfer(Member(letter, 1))
     cluster.pump()
-    assert cluster[letter].is_leader
+    assert cluster[letter].roster.is_leader
 
 
 def test_a_reelected_leader_sends_no_heartbeat_payload_from_its_earlier_term() -> None:
@@ -331,8 +331,8 @@ def test_a_term_won_during_a_tick_starts_at_heartbeat_round_one() -> None:
     cluster.clock.now_ns += 100_000_000
     winner.frames_received("c", votes)
     winner.turn()
-    assert winner.is_leader
-    assert winner.leadership is not None and winner.leadership.rounds.number == 1
+    assert winner.roster.is_leader
+    assert winner.leading.last is not None and winner.leading.last.rounds.number == 1
 
 
 def test_a_duplicate_reply_from_before_a_restart_is_not_reported_as_a_clone() -> None:

@@ -55,7 +55,7 @@ class Scene:
             for number in range(10):
                 await self.writer.submit(Put(f"key-{number}", value))
             await leader.replica.compaction.take()
-        leader.replica._log.store.compact_prefix(leader.replica._log.snapshot.index)
+        leader.replica.log.store.compact_prefix(leader.replica.log.snapshot.index)
         self.world.calm_links()
         await self.world.wait_until(lambda: self.replica.machine.generation > generation)
 
@@ -119,7 +119,7 @@ async def test_a_loading_member_refuses_reads_takes_no_snapshot_and_reports_its_
         with pytest.raises(Suspended, match="loading a snapshot"):
             value_at(it.node, "key-0")
         await it.replica.compaction.take()
-        assert [one.meta for one in it.replica.snapshots._store.list()] == [it.replica._log.snapshot]
+        assert [one.meta for one in it.replica.snapshots._store.list()] == [it.replica.log.snapshot]
         await trio.sleep(3)
         assert "this member is loading a snapshot" in warnings(it.replica)
         await it.finish()
@@ -194,7 +194,7 @@ async def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin
         monkeypatch.setattr(it.replica.snapshots, "restore", refuse)
         with trio.move_on_after(20):
             await it.leave_behind(b"newer")
-        assert it.replica.missing_plugin is not None
+        assert it.replica.availability.missing_plugin is not None
         await it.writer.submit(Put("meanwhile", b"written"))
         it.go.set()
         await trio.sleep(5)
@@ -218,7 +218,7 @@ async def test_a_loading_member_relays_the_stale_reads_that_it_cannot_answer(wor
         await client.opened()
         await it.leave_behind()
         await client.submit(Put("key", b"value"))
-        assert it.replica.relayed_through
+        assert it.replica.availability.relayed_through
         client.connector.session.seen_index = 0  # as in a client that has only just started to read
         assert (await ask_stale(client, Get("key-0"))).value == b"new"
 
@@ -271,8 +271,8 @@ async def test_a_row_that_fails_to_load_stops_the_replica(world: World, monkeypa
         await it.leave_behind()
         monkeypatch.setattr(RowLoader, "add", refuse)
         it.go.set()
-        await world.wait_until(it.replica.stopped.is_set)
-        assert isinstance(it.replica.missing_plugin, PluginMissing) and not it.replica.raft.may_lead
+        await world.wait_until(it.replica.availability.stopped.is_set)
+        assert isinstance(it.replica.availability.missing_plugin, PluginMissing) and not it.replica.raft.may_lead
 
 
 @pytest.mark.simulation(seed=11)

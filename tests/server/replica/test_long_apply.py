@@ -40,7 +40,7 @@ def submit(cluster: Cluster) -> Callable[[Any], None]:
     sequences: Iterator[int] = iter(range(1, 1_000))
 
     def submit(command: Any) -> None:
-        cluster["a"].propose([Item(session.id, next(sequences), 0, 0, encode_message(command))])
+        cluster["a"].intake.propose([Item(session.id, next(sequences), 0, 0, encode_message(command))])
         cluster.pump()
 
     return submit
@@ -93,7 +93,7 @@ def test_a_leader_keeps_leading_while_the_follower_that_it_needs_applies_a_long_
 ) -> None:
     cluster.drops = lambda sender, to, frame: "c" in (sender, to)
     leads = []
-    slow_down(cluster, monkeypatch, "b", lambda: leads.append(cluster["a"].is_leader))
+    slow_down(cluster, monkeypatch, "b", lambda: leads.append(cluster["a"].roster.is_leader))
     submit(BATCH)
     cluster.tick(2)
     assert leads == [True] * KEYS
@@ -128,7 +128,12 @@ def test_a_leader_is_replaced_if_its_handler_keeps_writing_for_too_long(
 ) -> None:
     monkeypatch.setattr(long_apply, "LONGEST_NS", SECOND_NS)
     is_replaced = []
-    slow_down(cluster, monkeypatch, "a", lambda: is_replaced.append(cluster["b"].is_leader or cluster["c"].is_leader))
+    slow_down(
+        cluster,
+        monkeypatch,
+        "a",
+        lambda: is_replaced.append(cluster["b"].roster.is_leader or cluster["c"].roster.is_leader),
+    )
     submit(BATCH)
     assert not any(is_replaced[:10])
     assert is_replaced[-1]

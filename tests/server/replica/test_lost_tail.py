@@ -50,7 +50,7 @@ def led_by_a(voters: str) -> Cluster:
 def with_a_lost_vote() -> Cluster:
     """Let c elect b and lose the record of that vote. Then c reaches only a, which has not noticed the election."""
     cluster = led_by_a("abc")
-    cluster.drops = lambda sender, to, frame: "a" in (sender, to) or cluster["b"].is_leader
+    cluster.drops = lambda sender, to, frame: "a" in (sender, to) or cluster["b"].roster.is_leader
     cluster["c"].raft.forget_leader()
     cluster.elect("b")
     assert restart_with_damage(cluster.nodes["c"]).term == cluster["a"].raft.term < cluster["b"].raft.term
@@ -71,7 +71,7 @@ def test_a_member_that_has_lost_its_vote_commits_nothing_with_the_deposed_leader
 
 def test_a_member_that_has_lost_its_vote_confirms_no_read_of_the_deposed_leader() -> None:
     cluster, answers = with_a_lost_vote(), list[int | None]()
-    cluster["a"].read_index(answers.append)
+    cluster["a"].intake.read_index(answers.append)
     cluster.tick(3)
     assert answers == [] and not cluster["c"].raft.may_vote
 
@@ -81,7 +81,7 @@ def test_a_leader_steps_down_if_its_majority_depends_on_a_damaged_member() -> No
     cluster.drops = lambda sender, to, frame: "b" in (sender, to)
     member = restart_with_damage(cluster.nodes["c"])
     cluster.tick(30)
-    assert not cluster["a"].is_leader and not member.may_vote
+    assert not cluster["a"].roster.is_leader and not member.may_vote
     cluster.drops = lambda sender, to, frame: False
     cluster.tick(30)
     assert member.may_vote
@@ -100,7 +100,8 @@ def test_a_damaged_member_recovers_if_it_restarts_while_the_leader_distrusts_it(
     cluster = led_by_a("abc")
     leader, node = cluster["a"].raft, cluster.nodes["c"]
     restart_with_damage(node)
-    cluster["a"].send_now(leader.signs_of_life())  # the replies to these heartbeats do not report the loss
+    # The replies to these heartbeats do not report the loss.
+    cluster["a"].output._outbox.send_now(leader.signs_of_life())
     cluster.pump()
     leader.propose(b"", EntryKind.NOOP)
     leader.send_withheld()

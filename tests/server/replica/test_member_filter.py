@@ -46,20 +46,20 @@ def test_messages_from_a_non_member_have_no_effect(at: Member, forge: object) ->
     cluster.tick(3)
     assert cluster[at.peer_id].raft.term == term
     assert leader.raft.last_index == last
-    assert leader.is_leader
+    assert leader.roster.is_leader
 
 
 def test_a_member_accepts_a_leader_added_by_a_membership_change_that_it_missed() -> None:
     cluster = Cluster("abc", "de").start()
     leader = cluster.elect("a")
     cluster.drops = lambda sender, to, frame: "c" in (sender, to)
-    leader.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, D), Step(StepKind.ADD_LEARNER, E))))
+    leader.intake.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, D), Step(StepKind.ADD_LEARNER, E))))
     cluster.tick(20)
     assert leader.raft.membership.voters == {A, B, C, D, E}
     leader.raft.transfer(D)
     cluster.tick(3)
-    assert cluster["d"].is_leader
-    cluster["d"].propose_change(MembershipChange((Step(StepKind.REMOVE, A),)))
+    assert cluster["d"].roster.is_leader
+    cluster["d"].intake.propose_change(MembershipChange((Step(StepKind.REMOVE, A),)))
     cluster.tick(3)
     cluster.drops = lambda sender, to, frame: "a" in (sender, to)
     cluster.tick(20)
@@ -78,7 +78,7 @@ def test_the_leader_authorizes_forwarded_commands() -> None:
         asked.append((peer_id, rank, action))
         return Refused("not-authorized", "no")
 
-    leader.admission._authority = forbid
+    leader.intake.admission._authority = forbid
     last = leader.raft.last_index
     command = wire.pack(wire.FORWARD, [pack_item(Item(7, 1, 0, 0, encode_message(Put("k", b"v"))))])
     leader.frames_received("b", [command])

@@ -77,11 +77,11 @@ class Line:
         clock, answered, sent, took = self.cluster.clock, self.answered, 0, list[int]()
         for number in range(1, 16):
             began_ns = clock.now_ns
-            self.leader.propose([Item(writer, number, number, 0, encode_message(Put("small", b"x")))])
+            self.leader.intake.propose([Item(writer, number, number, 0, encode_message(Put("small", b"x")))])
             while clock.now_ns < began_ns + 10 * MILLISECOND_NS or len(took) < number:
                 if beside is not None and sent - answered.get(other, 0) < at_once:
                     sent += 1
-                    self.leader.propose([Item(other, sent, max(1, sent - at_once), 0, encode_message(beside))])
+                    self.leader.intake.propose([Item(other, sent, max(1, sent - at_once), 0, encode_message(beside))])
                     continue
                 self.step()
                 if answered.get(writer, 0) == number > len(took):

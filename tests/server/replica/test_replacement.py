@@ -7,7 +7,6 @@ import pytest
 from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member
 from tauraft.server.replica.health.cluster import ELECTIONS_AFTER_RELAPSE
-from tauraft.server.replica.maintenance.periodic import Whereabouts
 from tauraft.server.replica.maintenance.replacement import (
     DEAD_AFTER_NS,
     Replacement,
@@ -15,6 +14,7 @@ from tauraft.server.replica.maintenance.replacement import (
     choose_replacement,
 )
 from tauraft.server.replica.replica import Replica
+from tauraft.server.replica.roster import Whereabouts
 from tests.server.replica.cluster import TIMING, Cluster
 
 pytestmark = pytest.mark.untimed
@@ -26,11 +26,11 @@ DEAD_AFTER = int(DEAD_AFTER_NS / 1e9 / TIMING.heartbeat_s)  # in heartbeats
 def with_learners(*learners: Member, voters: str = "abc") -> tuple[Cluster, Replica]:
     cluster = Cluster(voters, "".join(member.peer_id for member in learners)).start()
     for node in cluster.nodes.values():
-        node.replica.membership_upkeep._max_voters = len(voters)
+        node.replica.maintenance.membership._max_voters = len(voters)
     leader = cluster.elect("a")
     cluster.tick(3)
     if learners:
-        leader.propose_change(MembershipChange(tuple(Step(StepKind.ADD_LEARNER, one) for one in learners)))
+        leader.intake.propose_change(MembershipChange(tuple(Step(StepKind.ADD_LEARNER, one) for one in learners)))
     cluster.tick(20)
     assert leader.raft.membership.learners == frozenset(learners)
     return cluster, leader
@@ -51,8 +51,8 @@ def test_a_learner_replaces_a_dead_voter_which_returns_as_a_learner() -> None:
     assert (membership.voters, membership.learners, membership.is_joint) == ({A, B, D}, {C}, False)
     without(cluster)
     cluster.tick(30)
-    assert leader.is_leader, "who comes back disturbs nobody"
-    assert cluster["c"].applied_index == leader.applied_index
+    assert leader.roster.is_leader, "who comes back disturbs nobody"
+    assert cluster["c"].machine.applied_index == leader.machine.applied_index
     assert cluster["c"].raft.membership.voters == {A, B, D}
 
 
@@ -71,7 +71,7 @@ def test_an_intermittently_reachable_voter_is_not_replaced() -> None:
 def test_a_long_unreachable_learner_is_removed() -> None:
     cluster, leader = with_learners(D, E)
     for node in cluster.nodes.values():
-        node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
+        node.replica.maintenance.membership._forget_after_ns = 2 * DEAD_AFTER_NS
     without(cluster, "d", "c")
     cluster.tick(DEAD_AFTER + 30)
     assert leader.raft.membership.voters == {A, B, E}, "first its vote goes to a learner"
@@ -84,8 +84,8 @@ def test_a_long_unreachable_learner_is_removed() -> None:
 def test_a_pause_of_the_leader_does_not_count_as_an_absence_of_other_members() -> None:
     cluster, leader = with_learners(D)
     for node in cluster.nodes.values():
-        node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
-    upkeep, now_ns = leader.membership_upkeep, cluster.clock.now_ns
+        node.replica.maintenance.membership._forget_after_ns = 2 * DEAD_AFTER_NS
+    upkeep, now_ns = leader.maintenance.membership, cluster.clock.now_ns
     without(cluster, "d")
     cluster.tick(30)
     assert upkeep.change(now_ns + 3 * DEAD_AFTER_NS) is None
@@ -128,7 +128,7 @@ def test_of_two_dead_voters_the_second_is_replaced_half_a_minute_after_the_first
 def test_replacement_prefers_a_learner_that_shares_no_disk_with_a_voter() -> None:
     cluster, leader = with_learners(D, E)
     for letter, disk in (("a", "x"), ("b", "y"), ("c", "z"), ("d", "x"), ("e", "w")):
-        cluster[letter].upkeep.whereabouts = Whereabouts((), letter, f"machine of {disk}", disk)
+        cluster[letter].roster.whereabouts = Whereabouts((), letter, f"machine of {disk}", disk)
     cluster.tick(30)
     without(cluster, "c")
     cluster.tick(DEAD_AFTER + 30)
@@ -159,7 +159,7 @@ def test_two_dead_voters_of_five_are_demoted_and_vote_again_when_they_return() -
 @pytest.mark.slow
 def test_dead_voters_are_not_demoted_if_they_would_not_be_promoted_again() -> None:
     cluster, leader = with_learners(voters="abcde")
-    leader.membership_upkeep._max_voters = 3
+    leader.maintenance.membership._max_voters = 3
     without(cluster, "d", "e")
     cluster.tick(DEAD_AFTER + 60)
     without(cluster)
@@ -191,7 +191,7 @@ def test_a_dead_voter_does_not_count_towards_five_voters() -> None:
     cluster, leader = with_learners(D, E)
     without(cluster, *"cde")
     cluster.tick(DEAD_AFTER + 60)
-    leader.membership_upkeep._max_voters = 5
+    leader.maintenance.membership._max_voters = 5
     without(cluster, "c")
     cluster.tick(2 * round(ELECTIONS_AFTER_RELAPSE * TIMING.election_s / TIMING.heartbeat_s))
     assert leader.raft.membership.voters == {A, B, D}
@@ -200,10 +200,10 @@ def test_a_dead_voter_does_not_count_towards_five_voters() -> None:
 def alternate_leaders(cluster: Cluster, ticks: int) -> Replica:
     """Pass leadership between a and b every 3 s, and return the last leader."""
     for _ in range(ticks // 30):
-        leader, other = sorted((cluster["a"], cluster["b"]), key=lambda replica: not replica.is_leader)
-        leader.raft.transfer(other.me)
+        leader, other = sorted((cluster["a"], cluster["b"]), key=lambda replica: not replica.roster.is_leader)
+        leader.raft.transfer(other.roster.me)
         cluster.tick(30)
-        assert other.is_leader
+        assert other.roster.is_leader
     return other
 
 
@@ -211,7 +211,7 @@ def alternate_leaders(cluster: Cluster, ticks: int) -> Replica:
 def test_dead_members_are_replaced_and_forgotten_on_time_although_the_leader_keeps_changing() -> None:
     cluster, _ = with_learners(D)
     for node in cluster.nodes.values():
-        node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
+        node.replica.maintenance.membership._forget_after_ns = 2 * DEAD_AFTER_NS
     without(cluster, "c")
     assert alternate_leaders(cluster, DEAD_AFTER).raft.membership.voters == {A, B, C}
     assert alternate_leaders(cluster, DEAD_AFTER).raft.membership.learners == {C}

@@ -92,10 +92,10 @@ def test_a_snapshot_that_was_reaped_while_it_was_fetched_is_replaced_by_a_newer_
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.drops = lambda sender, to, frame: "c" in (sender, to)
-    leader.propose_system(leader.upkeep.announcement())
+    leader.propose_system(leader.maintenance.upkeep.announcement())
     cluster.tick(3)
     take_snapshot(leader)
-    leader._log.store.compact_prefix(leader.applied_index)
+    leader.log.store.compact_prefix(leader.machine.applied_index)
     cluster.nodes["a"].crash()  # otherwise a would send c the entries from its cache
     cluster.nodes["a"].start()
     cluster["b"].raft.forget_leader()
@@ -104,13 +104,13 @@ def test_a_snapshot_that_was_reaped_while_it_was_fetched_is_replaced_by_a_newer_
     cluster.drops = lambda sender, to, frame: frame[0] == wire.PULL
     cluster.tick(3)
     assert leader.raft.status().progress[C].state is ProgressState.SNAPSHOT
-    leader.propose_system(leader.upkeep.announcement())
+    leader.propose_system(leader.maintenance.upkeep.announcement())
     cluster.tick(3)
     take_snapshot(leader)
     cluster.nodes["a"].reap(1)
     cluster.drops = lambda sender, to, frame: False
     cluster.tick(30)
-    assert cluster["c"].applied_index == leader.applied_index
+    assert cluster["c"].machine.applied_index == leader.machine.applied_index
 
 
 def test_a_resyncing_replica_applies_no_entry_twice() -> None:
@@ -127,16 +127,16 @@ def test_a_resyncing_replica_applies_no_entry_twice() -> None:
         return isinstance(message, Append | Heartbeat) and message.commit > late.raft.commit
 
     cluster.drops = tells_what_is_committed
-    leader.propose_system(leader.upkeep.announcement())
+    leader.propose_system(leader.maintenance.upkeep.announcement())
     cluster.pump()
     take_snapshot(leader)
-    late.compaction.ask_leader(above=late.applied_index - 1, is_urgent=True)
+    late.compaction.ask_leader(above=late.machine.applied_index - 1, is_urgent=True)
     cluster.pump()
     cluster.drops = lambda sender, to, frame: False
     cluster.tick(40)
     assert not late.applying.is_resyncing
     assert (late.machine.applied_index, late.machine.state.revision) == (
-        leader.applied_index,
+        leader.machine.applied_index,
         leader.machine.state.revision,
     )
 
@@ -149,10 +149,10 @@ def test_a_resynced_replica_offers_the_leaders_snapshot_and_not_its_own() -> Non
     cluster.tick(2)
     take_snapshot(renewed)
     renewed.applying.resync("tauraft.kv")
-    leader.propose_system(leader.upkeep.announcement())
+    leader.propose_system(leader.maintenance.upkeep.announcement())
     cluster.tick(2)
     take_snapshot(leader)
-    renewed.compaction.ask_leader(above=renewed.applied_index - 1, is_urgent=True)
+    renewed.compaction.ask_leader(above=renewed.machine.applied_index - 1, is_urgent=True)
     cluster.tick(2)
     assert not renewed.applying.is_resyncing
     assert renewed.raft.log.snapshot_meta() == leader.raft.log.snapshot_meta()
@@ -175,7 +175,7 @@ def test_a_member_on_an_older_copy_of_its_disk_stops_and_says_what_to_do() -> No
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     copy = deepcopy(cluster.nodes["b"].files)
-    leader.propose_system(leader.upkeep.announcement())
+    leader.propose_system(leader.maintenance.upkeep.announcement())
     cluster.tick(2)
     cluster.nodes["b"].files = copy
     cluster.nodes["b"].start()
@@ -190,14 +190,14 @@ def test_learners_that_catch_up_during_a_transfer_are_promoted_after_it() -> Non
     cluster = Cluster("abc", "de").start()
     leader = cluster.elect("a")
     # Limit the voters, so that no learner is promoted before the leadership transfer begins.
-    leader.membership_upkeep._max_voters = 3
-    leader.propose_change(learners(D, E))
+    leader.maintenance.membership._max_voters = 3
+    leader.intake.propose_change(learners(D, E))
     cluster.tick(12)
-    leader.membership_upkeep._max_voters = 5
+    leader.maintenance.membership._max_voters = 5
     cluster.drops = lambda sender, to, frame: "c" in (sender, to)
     leader.raft.transfer(C)
     cluster.tick()
-    assert leader.is_leader
+    assert leader.roster.is_leader
     assert leader.raft.membership.voters == {A, B, C}
     cluster.drops = lambda sender, to, frame: False
     cluster.tick(60)
@@ -217,7 +217,7 @@ def test_membership_changes_cause_no_extra_ticks() -> None:
         nonlocal ticks
         ticks += 1
 
-    follower.upkeep.tick = count  # type: ignore[method-assign]
+    follower.maintenance.upkeep.tick = count  # type: ignore[method-assign]
     for _ in range(50):
         follower.membership_applied(follower.raft.membership)
         follower.turn()
@@ -232,12 +232,12 @@ def test_a_lagging_follower_applies_its_backlog_over_several_turns() -> None:
     cluster.drops = lambda sender, to, frame: to == "c"
     for number in range(400):
         command = Open(number.to_bytes(16, "big"), bytes(32), 10_000_000_000, "", "", 0, None)
-        leader.propose([Item(0, 0, 0, 0, encode_message(command))])
+        leader.intake.propose([Item(0, 0, 0, 0, encode_message(command))])
         cluster.pump()
     late = cluster["c"]
     late.clock = SlowClock(cluster.clock)
     cluster.drops = lambda sender, to, frame: False
-    leader.raft.forget_progress(late.me)
+    leader.raft.forget_progress(late.roster.me)
     applied: list[int] = []
     while late.machine.applied_index < leader.machine.applied_index and len(applied) < 50:
         before = late.machine.applied_index
@@ -272,7 +272,7 @@ def test_a_members_new_address_is_passed_to_the_transport(monkeypatch: pytest.Mo
     told: dict[str, Sequence[str]] = {}
     monkeypatch.setattr(Wire, "set_members", lambda self, members: told.update(members))
     follower = cluster["b"]
-    follower.upkeep.whereabouts = replace(follower.upkeep.whereabouts, addresses=("/ip4/10.0.0.9/tcp/4001",))
+    follower.roster.whereabouts = replace(follower.roster.whereabouts, addresses=("/ip4/10.0.0.9/tcp/4001",))
     cluster.tick(20)
     assert told["b"] == ("/ip4/10.0.0.9/tcp/4001",)
     told.clear()
@@ -303,7 +303,9 @@ def test_a_keepalive_is_batched_with_the_next_heartbeat_or_command() -> None:
     cluster.pump()
     assert log.last_index == end + 1 == leader.machine.applied_index, "both in one entry"
     forward()
-    leader.propose([Item(0, 0, 0, 0, encode_message(Open(bytes(16), bytes(32), 10_000_000_000, "", "", 0, None)))])
+    leader.intake.propose(
+        [Item(0, 0, 0, 0, encode_message(Open(bytes(16), bytes(32), 10_000_000_000, "", "", 0, None)))]
+    )
     cluster.pump()
     assert log.last_index == end + 2 == leader.machine.applied_index, "and nothing else waits for it"
     forward(wait_s=0.05)
@@ -314,7 +316,7 @@ def test_a_lone_voter_appends_a_keepalive_at_once() -> None:
     leader = Cluster("a").start().elect("a")
     leader.membership_applied(leader.raft.membership)
     end = leader.raft.log.last_index
-    leader.propose([Item(0, 0, 0, 1 << 40, encode_message(KeepAlive(((1, 1),))))])
+    leader.intake.propose([Item(0, 0, 0, 1 << 40, encode_message(KeepAlive(((1, 1),))))])
     leader.turn()
     assert leader.raft.log.last_index == end + 1
 
@@ -330,7 +332,7 @@ def test_a_lone_voter_ticks_within_a_heartbeat_once_a_peer_is_added() -> None:
         nonlocal ticks
         ticks += 1
 
-    leader.upkeep.tick = count  # type: ignore[method-assign]
+    leader.maintenance.upkeep.tick = count  # type: ignore[method-assign]
     leader.membership_applied(Membership(voters=frozenset({A, B})))
     cluster.tick()
     assert ticks == 1
@@ -372,7 +374,7 @@ def test_a_malformed_frame_does_not_stop_the_leader(frame: bytes) -> None:
     leader = cluster.elect("a")
     leader.frames_received("b", [frame])
     cluster.tick(2)
-    assert leader.is_leader
+    assert leader.roster.is_leader
 
 
 # Who may attach to a session (SAFETY 34).
@@ -387,11 +389,11 @@ def test_may_attach_requires_the_sessions_secret_and_peer_id() -> None:
     for replica in (leader, cluster["b"]):
         (session,) = replica.machine.sessions
         assert secret not in session.encode()
-        assert replica.may_attach(session.id, secret, "peer")
-        assert not replica.may_attach(session.id, b"guess", "peer")
-        assert not replica.may_attach(session.id, session.secret_hash, "peer")
-        assert not replica.may_attach(session.id, secret, "another")
-        assert not replica.may_attach(session.id + 1, secret, "peer")
+        assert replica.machine.sessions.may_attach(session.id, secret, "peer")
+        assert not replica.machine.sessions.may_attach(session.id, b"guess", "peer")
+        assert not replica.machine.sessions.may_attach(session.id, session.secret_hash, "peer")
+        assert not replica.machine.sessions.may_attach(session.id, secret, "another")
+        assert not replica.machine.sessions.may_attach(session.id + 1, secret, "peer")
 
 
 def test_a_reelected_leader_does_not_measure_latency_with_its_older_entries() -> None:
@@ -402,7 +404,7 @@ def test_a_reelected_leader_does_not_measure_latency_with_its_older_entries() ->
     cluster.drops = lambda sender, to, frame: True
     leader.propose_system(Close(1))
     cluster.tick(30)
-    assert not leader.is_leader and leader.machine.applied_index < leader.raft.last_index
+    assert not leader.roster.is_leader and leader.machine.applied_index < leader.raft.last_index
     cluster.drops = lambda sender, to, frame: False
     leader.raft.campaign()
     way_ns, applied = 100_000_000, leader.machine.applied_index
@@ -413,7 +415,7 @@ def test_a_reelected_leader_does_not_measure_latency_with_its_older_entries() ->
         cluster.clock.now_ns += way_ns
         for sender, to, frame in frames:
             cluster[to].frames_received(sender, [frame])
-        if leader.is_leader:
+        if leader.roster.is_leader:
             leader.propose_system(Close(2))
     assert leader.proposer.queue._least_delay_ns >= 2 * way_ns
 
@@ -435,7 +437,7 @@ def test_a_timer_due_during_replication_is_proposed_as_soon_as_the_entry_is_appl
         return clock.now_ns
 
     monkeypatch.setattr(clock, "monotonic_ns", moving)
-    while a.applied_index < under_way:
+    while a.machine.applied_index < under_way:
         sender, to, frame = cluster.frames.pop(0)
         cluster[to].frames_received(sender, [frame])
         cluster[to].turn()

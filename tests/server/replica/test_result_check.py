@@ -99,7 +99,7 @@ async def test_a_follower_that_differs_only_in_a_plugins_timers_fetches_the_stat
     await client.submit(Put("the first entry of a second has a checkpoint", b""))
     await until_resynced(world, follower)
     await trio.sleep(1)
-    assert follower.replica.applied_index == world.leader.replica.applied_index
+    assert follower.replica.machine.applied_index == world.leader.replica.machine.applied_index
     world.observe()
 
 

@@ -156,7 +156,9 @@ def test_a_refusal_of_any_length_reaches_its_caller() -> None:
 
 def opened(cluster: Cluster, letter: str) -> tuple[Machine, int]:
     """Open a session through the given replica. Return that replica's state machine and the session's id."""
-    cluster[letter].propose([Item(0, 0, 0, 0, encode_message(Open(b"n", b"", 1 << 60, letter, "host", 1, None)))])
+    cluster[letter].intake.propose(
+        [Item(0, 0, 0, 0, encode_message(Open(b"n", b"", 1 << 60, letter, "host", 1, None)))]
+    )
     cluster.tick(2)
     machine = cluster[letter].machine
     session = machine.sessions.opened_by(b"n")
@@ -171,7 +173,7 @@ def test_a_command_over_the_limit_is_refused_before_the_log() -> None:
     _, session = opened(cluster, "a")
     payload = encode_message(Transaction((bytes(MAX_COMMAND_BYTES - 100),)))
     with pytest.raises(InvalidCommand, match="limit"):
-        cluster["a"].propose([Item(session, 1, 0, 0, payload + bytes(200))])
+        cluster["a"].intake.propose([Item(session, 1, 0, 0, payload + bytes(200))])
 
 
 def test_a_follower_splits_forwarded_commands_to_fit_the_frame_limit() -> None:
@@ -188,11 +190,11 @@ def test_a_follower_splits_forwarded_commands_to_fit_the_frame_limit() -> None:
 
     cluster.drops = measured
     puts = [Item(session, n, 0, 0, encode_message(Put(f"k{n}", bytes(MAX_VALUE_BYTES)))) for n in range(1, 15)]
-    cluster["b"].propose(puts)
+    cluster["b"].intake.propose(puts)
     cluster.tick(5)
     assert max(sizes) < 2 * MAX_VALUE_BYTES < MAX_FRAME_BYTES
     for letter in "abc":
-        stored = cluster[letter].stored(session, 14)
+        stored = cluster[letter].intake.stored(session, 14)
         assert isinstance(stored, tuple) and stored.kind is AnswerKind.VALUE
 
 
@@ -202,8 +204,8 @@ def test_a_deposed_leader_forwards_its_queue_within_the_frame_limit() -> None:
     cluster.tick(2)
     _, session = opened(cluster, "a")
     puts = [Item(session, n, 0, 0, encode_message(Put(f"k{n}", bytes(MAX_VALUE_BYTES)))) for n in range(1, 15)]
-    leader.proposer.queue.add([leader.admission.admit(item) for item in puts])
-    leader.raft.become_follower(leader.raft.term + 1, cluster["b"].me)
+    leader.proposer.queue.add([leader.intake.admission.admit(item) for item in puts])
+    leader.raft.become_follower(leader.raft.term + 1, cluster["b"].roster.me)
     leader.turn()
     forwarded = [frame for sender, _, frame in cluster.frames if sender == "a" and frame[0] == wire.FORWARD]
     assert len(forwarded) == 14 and max(map(len, forwarded)) < MAX_FRAME_BYTES
@@ -216,7 +218,7 @@ def test_the_leader_runs_the_encoded_command_and_not_the_callers_object() -> Non
     cluster.tick(2)
     _, session = opened(cluster, "a")
     item = Item(session, 1, 0, 0, encode_message(Put("k", b"said")))
-    leader.propose([replace(item, message=Put("k", b"meant"))])
+    leader.intake.propose([replace(item, message=Put("k", b"meant"))])
     cluster.tick(2)
     found = {letter: cluster[letter].machine.runner.answer(Get("k")).value for letter in "abc"}
     assert found == dict.fromkeys("abc", b"said")

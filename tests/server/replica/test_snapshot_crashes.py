@@ -64,7 +64,7 @@ def away(sender: str, to: str, frame: bytes) -> bool:
 
 def write(cluster: Cluster, count: int) -> None:
     for _ in range(count):
-        cluster["a"].propose_system(cluster["a"].upkeep.announcement())
+        cluster["a"].propose_system(cluster["a"].maintenance.upkeep.announcement())
         cluster.tick()
 
 
@@ -80,15 +80,15 @@ def test_a_replica_recovers_from_a_crash_at_any_step_of_taking_a_snapshot(
     disks = {"a": begun.nodes["a"].files}
     for operation in range(100):
         cluster = on(disks)
-        node, applied = cluster.nodes["a"], cluster["a"].applied_index
+        node, applied = cluster.nodes["a"], cluster["a"].machine.applied_index
         node.files.lose_power_after(operation)
         try:
             take_snapshot(node.replica)
-            cluster["a"]._log.store.compact_prefix(applied - 1)
+            cluster["a"].log.store.compact_prefix(applied - 1)
         except PowerLost:
             crash(node, Random(operation))
             cluster.tick(2)
-            assert node.replica.applied_index > applied, operation
+            assert node.replica.machine.applied_index > applied, operation
         else:
             assert operation > 10
             return
@@ -102,7 +102,7 @@ def test_a_full_disk_during_a_snapshot_keeps_the_earlier_snapshots() -> None:
     write(begun, 3)
     for operation in range(100):
         cluster = on({"a": begun.nodes["a"].files})
-        node, applied = cluster.nodes["a"], cluster["a"].applied_index
+        node, applied = cluster.nodes["a"], cluster["a"].machine.applied_index
         before = {manifest.meta.index for manifest in node.snapshot_store().list()}
         node.files.fill_up_after(operation, 20)
         begun_at = node.files.operations
@@ -118,7 +118,7 @@ def test_a_full_disk_during_a_snapshot_keeps_the_earlier_snapshots() -> None:
         assert take_snapshot(node.replica) > applied
         node.crash()
         node.start()
-        assert node.replica.applied_index > applied
+        assert node.replica.machine.applied_index > applied
         if is_over:
             assert operation > 10
             return
@@ -133,13 +133,13 @@ def test_a_damaged_snapshot_is_replaced_by_the_previous_snapshot_and_the_log() -
             write(cluster, 6)
             take_snapshot(node.replica)
         write(cluster, 2)
-        applied, digest = node.replica.applied_index, node.replica.machine.tables.digest()
+        applied, digest = node.replica.machine.applied_index, node.replica.machine.tables.digest()
         newest = node.snapshot_store().list()[0]
         node.files.flip(f"/node/snapshots/{newest.directory_name}/{newest.files[0].name}", 10)
         node.crash()
         node.start()
         cluster.tick(2)
-        assert node.replica.applied_index > applied, life
+        assert node.replica.machine.applied_index > applied, life
         assert node.replica.machine.tables.digest() == digest
 
 
@@ -150,7 +150,7 @@ def one_behind_a_snapshot() -> dict[str, MemoryFileSystem]:
     begun.drops = away
     write(begun, 5)
     take_snapshot(begun["a"])
-    begun["a"]._log.store.compact_prefix(begun["a"].applied_index)
+    begun["a"].log.store.compact_prefix(begun["a"].machine.applied_index)
     return {letter: node.files for letter, node in begun.nodes.items()}
 
 
@@ -159,7 +159,7 @@ def led_by_a(disks: dict[str, MemoryFileSystem]) -> Cluster:
     cluster.drops = away
     cluster.elect("a")
     cluster.drops = lambda sender, to, frame: False
-    assert cluster["c"].applied_index < cluster["a"].applied_index
+    assert cluster["c"].machine.applied_index < cluster["a"].machine.applied_index
     return cluster
 
 
@@ -178,10 +178,10 @@ def test_a_follower_catches_up_after_a_crash_at_any_step_of_a_snapshot_install(
             cluster.frames.clear()
             crash(late, Random(operation))
             cluster.tick(40)
-            assert late.replica.applied_index == cluster["a"].applied_index, operation
+            assert late.replica.machine.applied_index == cluster["a"].machine.applied_index, operation
         else:
             assert operation > 10
-            assert late.replica.applied_index == cluster["a"].applied_index
+            assert late.replica.machine.applied_index == cluster["a"].machine.applied_index
             return
 
 
@@ -193,9 +193,9 @@ def test_a_full_disk_only_delays_a_snapshot_install() -> None:
         files = cluster.nodes["c"].files
         files.fill_up_after(operation, 20)
         cluster.tick(20)
-        if late.applied_index == cluster["a"].applied_index:
+        if late.machine.applied_index == cluster["a"].machine.applied_index:
             assert operation > 10
             return
         files.make_room()
         cluster.tick(40)
-        assert late.applied_index == cluster["a"].applied_index, operation
+        assert late.machine.applied_index == cluster["a"].machine.applied_index, operation

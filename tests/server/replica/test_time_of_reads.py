@@ -57,7 +57,7 @@ class Candles(FSM, name=CANDLES, version=1):
 def read_now_ns(cluster: Cluster, replica: Replica, seen_now_ns: int = 0) -> int:
     """Return the cluster time that a linearizable read on ``replica`` sees."""
     found: list[int] = []
-    replica.read_index(lambda index: found.append(replica.now_of_reads_ns(seen_now_ns)))
+    replica.intake.read_index(lambda index: found.append(replica.leading.now_of_reads_ns(seen_now_ns)))
     cluster.pump()
     (now_ns,) = found
     return now_ns
@@ -74,9 +74,9 @@ def cluster() -> Cluster:
 @pytest.mark.parametrize("reader", ["A", "B"])
 def test_read_time_advances_without_writes(cluster: Cluster, reader: str) -> None:
     replica = cluster[reader]
-    began, applied = read_now_ns(cluster, replica), replica.applied_index
+    began, applied = read_now_ns(cluster, replica), replica.machine.applied_index
     cluster.tick(30)
-    assert replica.applied_index == applied
+    assert replica.machine.applied_index == applied
     passed_ns = read_now_ns(cluster, replica) - began
     assert abs(passed_ns - 30 * HEARTBEAT_NS) <= HEARTBEAT_NS
 
@@ -93,9 +93,9 @@ def test_read_time_is_monotonic_across_replicas(cluster: Cluster) -> None:
 def test_a_lagging_replica_reads_no_earlier_time_than_the_client_has_seen(cluster: Cluster) -> None:
     cluster.clock.now_ns += HEARTBEAT_NS // 2
     seen_ns = read_now_ns(cluster, cluster["A"])
-    assert cluster["B"].now_of_reads_ns(0) < seen_ns, "no heartbeat has told it since"
-    assert cluster["B"].now_of_reads_ns(seen_ns) == seen_ns
-    assert cluster["B"].now_of_reads_ns(1 << 62) < seen_ns, "nobody has seen that"
+    assert cluster["B"].leading.now_of_reads_ns(0) < seen_ns, "no heartbeat has told it since"
+    assert cluster["B"].leading.now_of_reads_ns(seen_ns) == seen_ns
+    assert cluster["B"].leading.now_of_reads_ns(1 << 62) < seen_ns, "nobody has seen that"
 
 
 @pytest.mark.parametrize("clock", ["cluster", "wall"])

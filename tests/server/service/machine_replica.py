@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from hashlib import sha256
 from typing import Any
 
 import trio
@@ -13,11 +12,10 @@ import trio
 from tauraft.client.links.connector import LocalDialer
 from tauraft.core.messages import Entry, EntryKind
 from tauraft.engine.engine import Engine
-from tauraft.fsm import FSM, Message, Query
-from tauraft.protocol.calls import VersionStanding
+from tauraft.fsm import FSM, Message
 from tauraft.protocol.system import Activate, Tick
-from tauraft.server.replica.gate import Gate
-from tauraft.server.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
+from tauraft.server.replica import LeaderInfo, Suspension
+from tauraft.server.replica.service_interface import ReplicaListener
 from tauraft.server.service.command_service import CommandService
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.apply import Machine
@@ -26,10 +24,11 @@ from tauraft.server.state_machine.change_log import ChangeLog
 from tauraft.server.state_machine.registry import Registry
 from tauraft.server.state_machine.sessions.store import Outcome, StoredState
 from tauraft.util.system import boottime_ns
+from tests.server.service.own_parts import OwnParts
 
 
 @dataclass
-class MachineReplica:
+class MachineReplica(OwnParts):
     """Implements the interface ``tauraft.server.replica.service_interface.ServedReplica``."""
 
     fsms: Sequence[type[FSM]]
@@ -58,19 +57,9 @@ class MachineReplica:
     def applied_index(self) -> int:
         return self.machine.applied_index
 
-    def has_overdue_data(self, plugin: str, data_ns: int) -> bool:
-        return self.machine.state.lanes.has_overdue_data(plugin, data_ns)
-
     @property
     def change_log(self) -> ChangeLog:
         return self.machine.change_log
-
-    unavailable_reason = ""
-    gate = Gate()
-
-    @property
-    def is_leader(self) -> bool:
-        return self.leader is not None
 
     async def run(self) -> None:
         while True:
@@ -104,19 +93,6 @@ class MachineReplica:
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:
         return self.machine.answers.stored(session, sequence)
 
-    def has_grants(self, session: int, below: int, kept: Sequence[int]) -> bool:
-        return self.machine.answers.has_grants(session, below, kept)
-
-    def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
-        found = self.machine.sessions.get(session)
-        return found is not None and (found.peer_id, found.secret_hash) == (peer_id, sha256(secret).digest())
-
-    def awaits_sessions(self) -> bool:
-        return self.machine.session_runner.roll_calls.is_any_awaited()
-
-    def presences(self) -> dict[int, str]:
-        return {}
-
     def read_index(self, done: Callable[[int | None], object]) -> None:
         done(self.applied_index)
 
@@ -126,59 +102,11 @@ class MachineReplica:
         else:
             self._later.append((index, done))
 
-    def attend(self) -> None:
-        pass
-
-    read_lag_ns = 0
-
-    @property
-    def applied_now_ns(self) -> int:
-        return self.machine.state.now_ns
-
-    @property
-    def level(self) -> int:
-        return self.machine.state.level
-
-    def version_standing(self, name: str) -> VersionStanding:
-        return VersionStanding()
-
-    def awaited_code(self, payload: bytes, *, needs_leader: bool) -> str:
-        return ""
-
-    def awaits_upgrade(self, payload: bytes) -> bool:
-        return False
-
-    @property
-    def paused_plugin(self) -> str:
-        return self.machine.state.paused
-
-    @property
-    def time_reads(self) -> int:
-        return self.machine.counts.time_reads
-
-    def explained(self, outcome: Outcome) -> bytes:
-        return self.machine.diagnostics.explanations.added_to(outcome.session, outcome.sequence, outcome.data)
-
-    def check_token(self, token_id: str) -> bool:
-        return False
-
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return self.machine.runner.now_of_reads_ns(self.clock())
 
-    def answer(self, query: Query[Any], now_ns: int, *, can_wait=False, has_lagged=False) -> Any:
-        return self.machine.runner.answer(query, now_ns)
-
     def decode(self, payload: bytes) -> Message[Any]:
         return self.registry.decode(payload)
-
-    def message_classes(self, plugins: set[str]) -> list[type[Message[Any]]]:
-        return [kind for fsm in self.machine.active_fsms() for kind in fsm.messages()]
-
-    def add_listener(self, listener: ReplicaListener) -> None:
-        self._listeners.append(listener)
-
-    def remove_listener(self, listener: ReplicaListener) -> None:
-        self._listeners.remove(listener)
 
     async def call(self, method: str, arguments: dict[str, Any]) -> Any:
         member = {

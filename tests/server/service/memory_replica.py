@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -21,13 +22,14 @@ from tauraft.fsm.tables import TableSet
 from tauraft.keys import Rank
 from tauraft.protocol import AnswerKind, LeaderIs, Link, LinkUser, ToClient, ToReplica, system as system
 from tauraft.protocol.acknowledged import Acknowledged
-from tauraft.protocol.calls import VersionStanding
-from tauraft.server.replica.gate import Gate
-from tauraft.server.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
+from tauraft.server.replica import LeaderInfo, Suspension
+from tauraft.server.replica.service_interface import ReplicaListener
 from tauraft.server.service.command_service import CommandService
 from tauraft.server.state_machine.batch import Item
 from tauraft.server.state_machine.change_log import ChangeLog
+from tauraft.server.state_machine.handlers.plugin_errors import Explanations
 from tauraft.server.state_machine.sessions.store import Outcome, SessionEvent, StoredState
+from tests.server.service.own_parts import OwnParts
 
 S = 1_000_000_000  # ns
 
@@ -72,18 +74,38 @@ class Books:
         self.grants: dict[int, str] = {}
 
 
-class MemoryReplica:
+class MemoryMachine:
+    """Shows the state of a ``MemoryReplica`` in the shape of a ``Machine``. Tests may replace the replica's methods."""
+
+    def __init__(self, replica):
+        self._replica = replica
+        self.state = SimpleNamespace(level=1, now_ns=0, paused="")
+        self.counts = SimpleNamespace(time_reads=0)  # its only query does not read the time
+        self.runner = SimpleNamespace(answer=lambda *asked, **options: replica.answer(*asked, **options))
+        self.answers = SimpleNamespace(has_grants=replica.has_grants)
+        self.sessions = SimpleNamespace(may_attach=replica.may_attach, presences=lambda peer_id: replica.presences())
+        self.session_runner = SimpleNamespace(roll_calls=SimpleNamespace(is_any_awaited=lambda: False))
+        self.diagnostics = SimpleNamespace(explanations=Explanations())
+        self.system = SimpleNamespace(refuse_if_revoked=lambda token_id: None)
+        self.registry = SimpleNamespace(
+            supported=lambda: [("test", 1, b"")], class_of=lambda *version: SimpleNamespace(messages=KINDS.values)
+        )
+
+    applied_index = property(lambda self: self._replica.applied_index)
+    change_log = property(lambda self: self._replica.change_log)
+
+
+class MemoryReplica(OwnParts):
     """A single replica that commits every proposal after a short delay."""
 
     peer_id, namespace, cluster_id = "A", "/raft/test", b"c"
     suspension: Suspension | None = None
-    unavailable_reason = ""
-    gate = Gate()
 
     def __init__(self) -> None:
         self.applied_index = 0
         self.committed = 0  # the cluster's commit index; tests set it to make this replica lag
         self.revision = 0
+        self.machine = MemoryMachine(self)
         self.change_log = ChangeLog(TableSet(), lambda plugin: None)
         self.leader: LeaderInfo | None = LeaderInfo("A", ())
         self.sessions: dict[int, Books] = {}
@@ -97,10 +119,6 @@ class MemoryReplica:
         self._listeners: list[ReplicaListener] = []
         self._wake = trio.Event()
         self._later: list[tuple[int, Callable[[], object]]] = []
-
-    @property
-    def is_leader(self) -> bool:
-        return self.leader is not None
 
     async def run(self) -> None:
         while True:
@@ -244,9 +262,6 @@ class MemoryReplica:
         books = self.sessions.get(session)
         return books is not None and (books.peer_id, books.secret_hash) == (peer_id, sha256(secret).digest())
 
-    def awaits_sessions(self) -> bool:
-        return False
-
     def presences(self) -> dict[int, str]:
         return {session: books.presence for session, books in self.sessions.items() if books.presence}
 
@@ -262,28 +277,6 @@ class MemoryReplica:
         else:
             self._later.append((index, done))
 
-    def attend(self) -> None:
-        pass
-
-    applied_now_ns = time_reads = read_lag_ns = 0  # its only query does not read the time
-    paused_plugin = ""
-    level = 1
-
-    def version_standing(self, name: str) -> VersionStanding:
-        return VersionStanding()
-
-    def awaited_code(self, payload: bytes, *, needs_leader: bool) -> str:
-        return ""
-
-    def awaits_upgrade(self, payload: bytes) -> bool:
-        return False
-
-    def explained(self, outcome: Outcome) -> bytes:
-        return outcome.data
-
-    def check_token(self, token_id: str) -> bool:
-        return False
-
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())
 
@@ -295,15 +288,6 @@ class MemoryReplica:
         fsm, tag, fields = msgpack.unpackb(payload)
         message: Message[Any] = message_codec(KINDS[fsm, tag]).unpack(fields)
         return message
-
-    def message_classes(self, plugins: set[str]) -> list[type[Message[Any]]]:
-        return list(KINDS.values())
-
-    def add_listener(self, listener: ReplicaListener) -> None:
-        self._listeners.append(listener)
-
-    def remove_listener(self, listener: ReplicaListener) -> None:
-        self._listeners.remove(listener)
 
     async def call(self, method: str, arguments: dict[str, Any]) -> Any:
         if method == "members":

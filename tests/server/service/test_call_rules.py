@@ -143,7 +143,7 @@ def test_the_argument_stale_affects_only_linearizable_reads(
 @pytest.mark.virtual_clock
 async def test_a_replica_reports_that_it_checks_the_order_from_level_5_on(level: int, checks: bool) -> None:
     async with world() as here:
-        here.replica.level = level
+        here.replica.machine.state.level = level
         heard = Heard()
         here.service.connect_local(heard).send(Call(1, CHECKS_ORDER, {}))
         await trio.sleep(0.01)

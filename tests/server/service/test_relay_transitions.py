@@ -50,7 +50,7 @@ async def fill_disk(world: World, node: SimulatedNode, client: SimulatedClient) 
         plain_timeout_ns=10**10,
         done=lambda *_: None,
     )
-    await world.wait_until(lambda: node.replica is not None and node.replica.suspension is not None, 5)
+    await world.wait_until(lambda: node.replica is not None and node.replica.availability.suspension is not None, 5)
 
 
 @pytest.mark.simulation(seed=1, replicas=2)
@@ -66,7 +66,7 @@ async def test_held_requests_are_served_if_the_member_recovers_before_it_finds_a
 
 async def begin_relaying(world: World, leader: SimulatedNode, here: SimulatedNode) -> None:
     world.network.cut(leader.peer_id, here.peer_id)
-    await world.wait_until(lambda: bool(here.replica.relayed_through), 5)
+    await world.wait_until(lambda: bool(here.replica.availability.relayed_through), 5)
 
 
 @pytest.mark.simulation(seed=1)
@@ -91,7 +91,7 @@ async def test_a_member_whose_disk_fills_during_its_probation_keeps_relaying(wor
         await client.opened()
         await fill_disk(world, here, client)
     for _ in range(int(10 * RETURN_AFTER)):
-        assert here.replica.relayed_through
+        assert here.replica.availability.relayed_through
         await trio.sleep(0.1)
 
 
@@ -111,7 +111,7 @@ async def test_an_outage_ends_only_if_reads_are_confirmed_in_time(
         raise OSError("unreachable")
 
     async with trio.open_nursery() as tasks:
-        here.replica.read_index = partial(tasks.start_soon, confirm)
+        here.replica.intake.read_index = partial(tasks.start_soon, confirm)
         user = SimpleNamespace(no_route=lambda: None, outage_ended=ended.set)
         tasks.start_soon(RelayRoute(here.replica, connect, None).run, user)
         await trio.sleep(3 * read_s)

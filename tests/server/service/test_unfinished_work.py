@@ -64,11 +64,11 @@ async def test_an_idle_service_proposes_a_command_once_the_upgrade_that_it_await
     async with world() as here:
         await attached(here)
         await trio.sleep(1)
-        here.replica.awaits_upgrade = lambda payload: True
+        here.replica.is_awaited_by = lambda payload: True
         result = here.begin(Add("a"), timeout=2, waits=False)
         await trio.sleep(1)
         assert not here.replica.counts
-        here.replica.awaits_upgrade = lambda payload: False
+        here.replica.is_awaited_by = lambda payload: False
         assert await result.value() == 1
 
 

@@ -18,7 +18,7 @@ from tauraft.keys import Rank
 from tauraft.node.failures import only
 from tauraft.node.namespace import Namespace
 from tauraft.protocol import Failed, Hello, LeaderIs, Link, LinkUser, Open, decode_to_client, encode
-from tauraft.server.replica.service_interface import LeaderInfo, Suspension
+from tauraft.server.replica import LeaderInfo, Suspension
 from tests.async_tests import run_on_virtual_clock
 from tests.server.service.connected_session import Result, World, attached, world
 from tests.server.service.memory_replica import Add, Count, S

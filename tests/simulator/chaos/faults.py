@@ -71,9 +71,9 @@ def _changing(kind: StepKind, node: SimulatedNode) -> Act:
 
     async def propose(administration: Administration) -> None:
         replica, step = administration._replica, Step(kind, Member(node.peer_id, node.incarnation))
-        if step.member != replica.me and step.member in replica.raft.membership.voters:
+        if step.member != replica.roster.me and step.member in replica.raft.membership.voters:
             with suppress(MembershipChangeRefused):
-                replica.propose_change(MembershipChange((step,)))
+                replica.intake.propose_change(MembershipChange((step,)))
 
     return propose
 
@@ -185,7 +185,9 @@ class Nemesis:
         self.world.calm_links()
         newest = max(node.release for node in self.world.nodes)
         for node in self.world.nodes:
-            if node.running_release < newest or (node.replica is not None and node.replica.missing_plugin is not None):
+            if node.running_release < newest or (
+                node.replica is not None and node.replica.availability.missing_plugin is not None
+            ):
                 await node.kill()
                 self._install(node, newest)
             if not node.is_running:

@@ -186,9 +186,9 @@ class Site:
         self._down_s |= {node.peer_id: now_s for node in self.world.nodes if not node.is_up}
         replicas = [node.replica for node in self.world.nodes if node.replica is not None]
         self.checker.observe(max((replica.raft.commit for replica in replicas), default=0), now_s)
-        newest = max(replicas, key=lambda replica: replica.applied_index, default=None)
-        if newest is not None and newest.applied_index > self._applied_index:
-            self._applied_index = newest.applied_index
+        newest = max(replicas, key=lambda replica: replica.machine.applied_index, default=None)
+        if newest is not None and newest.machine.applied_index > self._applied_index:
+            self._applied_index = newest.machine.applied_index
             if newest.machine.membership != self.membership:
                 self._adopt(newest.machine.membership)
 
@@ -208,10 +208,10 @@ class Site:
     def _probe(self) -> None:
         """Give the cluster something to commit, whatever the clients are doing."""
         for node in self.world.nodes:
-            if node.replica is not None and node.replica.is_leader and not node.is_paused:
+            if node.replica is not None and node.replica.roster.is_leader and not node.is_paused:
                 with suppress(ProposalDropped):
                     node.replica.raft.propose(b"", EntryKind.NOOP)
-                    node.replica.wake()
+                    node.replica.intake.wake()
 
 
 class Outages:
@@ -310,7 +310,10 @@ class Outages:
     async def _fill_disk(self, node: SimulatedNode) -> None:
         """Fill the disk, which is evident once a write has failed. A node that starts meanwhile exits again."""
         with self._site.fault(
-            "full disk", Effect.DOWN, node, is_evident=lambda: node.replica is None or bool(node.replica.suspension)
+            "full disk",
+            Effect.DOWN,
+            node,
+            is_evident=lambda: node.replica is None or bool(node.replica.availability.suspension),
         ):
             node.disk.fill_up_after(0)
             await self._last()
@@ -345,7 +348,7 @@ class Outages:
             "missing plugin",
             Effect.CANNOT_LEAD,
             node,
-            is_evident=lambda: node.replica is not None and node.replica.missing_plugin is not None,
+            is_evident=lambda: node.replica is not None and node.replica.availability.missing_plugin is not None,
         ):
             await self._last()
             node.plugins = None

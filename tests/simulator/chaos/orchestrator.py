@@ -267,12 +267,12 @@ class Orchestrator(Nemesis):
         await self._until("the cluster tolerates no failure", self._tolerates_a_failure)
         away, *others = self._shuffled()
         assert away.replica is not None
-        member = away.replica.me
+        member = away.replica.roster.me
 
         async def remove(administration: Administration) -> None:
             if member in administration._replica.raft.membership.all_members():
                 with suppress(MembershipChangeRefused):
-                    administration._replica.propose_change(MembershipChange((Step(StepKind.REMOVE, member),)))
+                    administration._replica.intake.propose_change(MembershipChange((Step(StepKind.REMOVE, member),)))
 
         def is_listed() -> bool:
             return any(pod.replica and member in pod.replica.machine.membership.all_members() for pod in others)
@@ -296,10 +296,12 @@ class Orchestrator(Nemesis):
         while True:
             replicas = [pod.replica for pod in self._pods if pod.replica is not None]
             for replica in replicas:
-                if replica.cluster_id not in order:
-                    order.append(replica.cluster_id)
-                if replica.cluster_id != order[-1] and (replica.is_leader or replica not in running):
-                    raise AssertionError(f"{replica.peer_id} runs a cluster that has a successor, after {self.done}")
+                if replica.roster.cluster_id not in order:
+                    order.append(replica.roster.cluster_id)
+                if replica.roster.cluster_id != order[-1] and (replica.roster.is_leader or replica not in running):
+                    raise AssertionError(
+                        f"{replica.roster.peer_id} runs a cluster that has a successor, after {self.done}"
+                    )
             running = list(replicas)
             await trio.sleep(0.05)
 
@@ -375,7 +377,7 @@ class Orchestrator(Nemesis):
         return copy_of(self._storage, f"memory://copy-{next(self._numbers)}")
 
     def _cluster_id(self) -> str:
-        return next(pod.replica.cluster_id.hex() for pod in self._pods if pod.replica is not None)
+        return next(pod.replica.roster.cluster_id.hex() for pod in self._pods if pod.replica is not None)
 
     # Pods.
 

@@ -75,7 +75,7 @@ class Pod(SimulatedNode):
     def is_ready(self) -> bool:
         """Whether this pod has a leader, and has applied the log up to its own admission."""
         replica = self.replica
-        return bool(replica and replica.raft.leader and replica.me in replica.machine.membership.all_members())
+        return bool(replica and replica.raft.leader and replica.roster.me in replica.machine.membership.all_members())
 
     async def terminate(self, standby_s: float = 0.0) -> str:
         """Close as a process does on SIGTERM, and exit. Return why the pod could not leave, or an empty string.

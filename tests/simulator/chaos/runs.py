@@ -348,7 +348,9 @@ async def _observe(world: World, workload: Workload, checks: Sequence[Callable[[
     seen: object = None
     while True:
         replicas = [one.replica for node in world.nodes for one in node.assemblies.values()]
-        positions = [(replica.applied_index, replica.raft.term, replica.is_leader) for replica in replicas]
+        positions = [
+            (replica.machine.applied_index, replica.raft.term, replica.roster.is_leader) for replica in replicas
+        ]
         if positions != seen:
             world.observe()
             for check in checks:
@@ -382,6 +384,6 @@ async def _judge(world: World, workload: Workload) -> None:
 
 def _agree(world: World) -> bool:
     return all(node.is_up for node in world.nodes) and all(
-        len({node.assemblies[namespace].replica.applied_index for node in world.nodes}) == 1
+        len({node.assemblies[namespace].replica.machine.applied_index for node in world.nodes}) == 1
         for namespace in world.namespaces
     )

@@ -82,7 +82,7 @@ async def test_a_command_that_was_forwarded_before_an_old_member_took_over_is_wi
     await put_in_the_lead(world, follower)
     async with world.client(home=canary) as client, trio.open_nursery() as tasks:
         await client.submit(New.order("a"))
-        follower.replica._take_forwarded = follower.replica.leadership.take_forwarded = lambda *_: None
+        follower.replica.leading.last.take_forwarded = lambda *_: None
 
         async def hand_over():
             await trio.sleep(0.5)
@@ -114,4 +114,4 @@ async def test_a_call_that_no_member_has_fails_at_once(world, call, problem):
 @pytest.mark.parametrize("payload", [b"", b"\x93\xabacme.orders\xa8discount", b"\x93\xabacme.orders\xc4\x01x\x80"])
 async def test_a_malformed_message_does_not_wait(world, payload):
     leader, *_ = await start_with_canary(world, *EDITS)
-    assert leader.replica.awaited_code(payload, needs_leader=True) == ""
+    assert leader.replica.maintenance.releases.awaited_code(payload, needs_leader=True) == ""

@@ -38,7 +38,16 @@ from tauraft.server.administration.members.roll_call import RollCall
 from tauraft.server.administration.members.transfer import transfer_leadership
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import ask_while_leading, must_lead, poll_until, wait_or_raise, wait_until
-from tauraft.server.replica import HealthState, LeaderInfo, Replica, name_of, spare_voters
+from tauraft.server.replica import (
+    HealthMonitor,
+    HealthState,
+    Intake,
+    LeaderInfo,
+    Leading,
+    Maintenance,
+    Roster,
+    spare_voters,
+)
 
 INVITE_TIMEOUT_S: Final = 8.0
 SETTLE_TIMEOUT_S: Final = 5.0
@@ -57,8 +66,19 @@ class IdentityInUse(Refused):
 class MembershipChanges:
     """Adds, promotes and removes members. Each method raises ``NotLeader`` on a follower."""
 
-    def __init__(self, replica: Replica, services: NodeServices, reservations: Reservations) -> None:
-        self._replica, self._services, self._reservations = replica, services, reservations
+    def __init__(
+        self,
+        roster: Roster,
+        intake: Intake,
+        leading: Leading,
+        health: HealthMonitor,
+        maintenance: Maintenance,
+        services: NodeServices,
+        reservations: Reservations,
+    ) -> None:
+        self._roster, self._intake, self._leading = roster, intake, leading
+        self._health, self._maintenance = health, maintenance
+        self._services, self._reservations = services, reservations
         # The members whose removal was requested. They are avoided as successors, because they would only have to
         # transfer leadership again.
         self._leaving: set[Member] = set()
@@ -78,7 +98,7 @@ class MembershipChanges:
         another change is in progress or the last member is stopping, and ``Unavailable`` after the timeout.
         """
         await self._settle(timeout_s / 2)  # the change in progress may remove the same member
-        membership = self._replica.raft.membership
+        membership = self._roster.raft.membership
         if member in membership.all_members() and (not is_voter or member in membership.voters):
             return
         older = [m for m in sorted(membership.all_members()) if m.peer_id == member.peer_id and m != member]
@@ -98,9 +118,9 @@ class MembershipChanges:
         A node that joins with a member's peer id but a new incarnation has normally lost its disk. If the old member
         still answers, the identity was copied to a second node instead.
         """
-        leadership = self._replica.leadership
+        leadership = self._leading.last
         assert leadership is not None  # this replica is the leader
-        has_answered, timing = leadership.new_answer_from(member), self._replica.timing
+        has_answered, timing = leadership.new_answer_from(member), self._roster.timing
         with trio.move_on_after(timing.election_s):
             while not has_answered():
                 await trio.sleep(timing.heartbeat_s)
@@ -115,19 +135,19 @@ class MembershipChanges:
 
         A new leader must first apply the entries of earlier terms, because any of them may be a membership change.
         """
-        replica, raft = self._replica, self._replica.raft
+        raft = self._roster.raft
 
         def is_settled() -> bool:
-            is_new = replica.machine.applied_term < raft.term
+            is_new = self._roster.machine.applied_term < raft.term
             return not raft.is_leader or not (is_new or raft.has_pending_change or raft.membership.is_joint)
 
-        if not await wait_until(replica, is_settled, timeout_s):
+        if not await wait_until(self._intake, is_settled, timeout_s):
             raise Refused(
                 "change-refused",
                 "another membership change or an election is still in progress; nothing changed, try again shortly",
                 retry_after=0.5,
             )
-        must_lead(replica)
+        must_lead(self._roster)
 
     async def _refuse_if_unsafe(self, step: Step, refusal: str) -> None:
         """Raise ``Refused`` unless the membership change ``step`` leaves a working quorum.
@@ -135,7 +155,7 @@ class MembershipChanges:
         The error message begins with ``refusal``. The check is valid only at the moment when this returns, so propose
         the change without awaiting anything in between.
         """
-        raft = self._replica.raft
+        raft = self._roster.raft
         in_progress = Objection("another membership change is in progress")
 
         def judge(standings: Standings) -> Objection | None:
@@ -149,7 +169,9 @@ class MembershipChanges:
                 return None  # Raft refuses an invalid change and gives the reason, even with force
             return objection_to_change(raft.membership, after, standings)
 
-        objection = await RollCall(self._replica, self._services, self._reservations, [step.member]).objection(judge)
+        objection = await RollCall(
+            self._roster, self._intake, self._health, self._services, self._reservations, [step.member]
+        ).objection(judge)
         if objection is in_progress:
             raise Refused("change-refused", f"{refusal}: {objection.reason}; try again shortly", retry_after=0.5)
         if objection is not None:
@@ -161,38 +183,38 @@ class MembershipChanges:
 
     async def _change(self, change: MembershipChange, timeout_s: float = 10.0) -> None:
         try:
-            index = self._replica.propose_change(change)
+            index = self._intake.propose_change(change)
         except MembershipChangeRefused as refused:
             if refused.reason == "invalid":
                 raise Refused("change-refused", f"{refused}; nothing changed") from refused
             raise Refused(
                 "change-refused", f"{refused}; nothing changed, try again shortly", retry_after=0.5
             ) from refused
-        term = self._replica.raft.term
+        term = self._roster.raft.term
         await wait_or_raise(
-            self._replica,
-            lambda: self._replica.machine.applied_index >= index,
+            self._intake,
+            lambda: self._roster.machine.applied_index >= index,
             timeout_s,
             "the membership change was proposed, and is not committed yet",
         )
         try:
-            found = self._replica.raft.log.term(index)
+            found = self._roster.raft.log.term(index)
         except Compacted as gone:
             raise Unavailable(
                 "the leader changed during the membership change, which may have taken effect: check `tauraft members`"
             ) from gone
         if found != term:
             # Another leader has overwritten the entry: the change did not happen.
-            must_lead(self._replica)
+            must_lead(self._roster)
             raise NotLeader(
                 "the leader changed before the membership change was committed; nothing was changed, try again"
             )
 
     async def add_voter(self, arguments: dict[str, Any]) -> Any:
         """Make ``peer_id`` a voter. It is either a learner, or a node at ``address`` that is invited to join first."""
-        must_lead(self._replica)
+        must_lead(self._roster)
         peer_id, address = arguments["peer_id"], arguments.get("address")
-        known = member_named(self._replica, peer_id)
+        known = member_named(self._roster, peer_id)
         if known is None and address is not None and self._services.invite is not None:
             known = await self._invite(peer_id, address)
         if known is None:
@@ -202,11 +224,11 @@ class MembershipChanges:
                 "add_voter(peer_id, address). Or start it with `peers` or `discovery`, so that it joins by itself",
             )
         await self._settle(SETTLE_TIMEOUT_S)
-        if known in self._replica.raft.membership.voters:
+        if known in self._roster.raft.membership.voters:
             return
         step = Step(StepKind.ADD_VOTER, known)
         if not arguments.get("force"):
-            await self._refuse_if_unsafe(step, f"{name_of(self._replica, known)} was not made a voter")
+            await self._refuse_if_unsafe(step, f"{self._roster.name_of(known)} was not made a voter")
         await self._change(MembershipChange((step,)))
 
     async def _invite(self, peer_id: str, address: str) -> Member | None:
@@ -218,8 +240,8 @@ class MembershipChanges:
                         "not-reachable", f"{peer_id} does not answer at {address}; nothing changed", retry_after=1.0
                     )
                 with trio.move_on_after(0.2):
-                    await self._replica.members_changed.wait()
-                known = member_named(self._replica, peer_id)
+                    await self._roster.members_changed.wait()
+                known = member_named(self._roster, peer_id)
                 if known is not None:
                     return known
         return None
@@ -236,11 +258,11 @@ class MembershipChanges:
             self._removals -= 1
 
     async def _remove(self, arguments: dict[str, Any]) -> Any:
-        self._leaving &= self._replica.raft.membership.all_members()
-        if (named := member_named(self._replica, arguments["peer_id"])) is not None:
+        self._leaving &= self._roster.raft.membership.all_members()
+        if (named := member_named(self._roster, arguments["peer_id"])) is not None:
             self._leaving.add(named)
         await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove the same member
-        me, member = self._replica.me, member_named(self._replica, arguments["peer_id"])
+        me, member = self._roster.me, member_named(self._roster, arguments["peer_id"])
         if member is None:
             if arguments.get("is_leaving"):
                 await self._wait_until_known()  # an earlier attempt may have ended before this wait
@@ -253,13 +275,13 @@ class MembershipChanges:
             if Step(StepKind.REMOVE, member) not in change.steps:
                 await self._change(change)  # this leader needs a successor first
         elif not arguments.get("force"):
-            await self._refuse_if_unsafe(change.steps[0], f"{name_of(self._replica, member)} was not removed")
-        if member == me and self._services.forward is not None and self._replica.raft.membership.voters > {me}:
+            await self._refuse_if_unsafe(change.steps[0], f"{self._roster.name_of(member)} was not removed")
+        if member == me and self._services.forward is not None and self._roster.raft.membership.voters > {me}:
             # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
             # therefore transfers leadership first, and the new leader removes it.
             successor = await self._step_down()
             ask = partial(self._services.forward, successor, "remove_server", {**arguments, "peer_id": me.peer_id})
-            return await (ask_while_leading(self._replica, successor, ask) if arguments.get("is_leaving") else ask())
+            return await (ask_while_leading(self._roster, successor, ask) if arguments.get("is_leaving") else ask())
         await self._change(change)
         if len(change.steps) > 1:
             await self._settle(SETTLE_TIMEOUT_S)  # the member keeps its vote until the joint configuration has ended
@@ -273,7 +295,7 @@ class MembershipChanges:
         The change is empty for the last member. As with ``_refuse_if_unsafe``, propose the change without awaiting
         anything in between.
         """
-        replica, raft = self._replica, self._replica.raft
+        raft = self._roster.raft
         change = MembershipChange()
 
         def judge(standings: Standings) -> Objection | None:
@@ -284,28 +306,30 @@ class MembershipChanges:
             if membership.all_members() == {member}:
                 change = MembershipChange()
                 return None
-            heirs = [one for one in sorted(membership.learners) if replica.membership_upkeep.may_vote(one)]
-            last_resorts = self._leaving.union(filter(replica.quota_keeper.is_too_small, heirs))
+            heirs = [one for one in sorted(membership.learners) if self._maintenance.membership.may_vote(one)]
+            last_resorts = self._leaving.union(filter(self._maintenance.quota_keeper.is_too_small, heirs))
             # Just after a start, a healthy member may not be connected yet, so brief absences do not count.
-            dead = replica.absences.dead_for(int(replica.timing.election_s * SECOND_NS))
+            dead = self._maintenance.absences.dead_for(int(self._roster.timing.election_s * SECOND_NS))
             change = plan_departure(membership, member, standings, heirs, last_resorts, dead)
             try:
                 return objection_to_change(membership, apply_change(membership, change), standings)
             except InvalidChange:
                 others = membership.all_members() - {member}
-                is_final = others.issubset(replica.absences.dead_for(HEIR_TIMEOUT_NS))
+                is_final = others.issubset(self._maintenance.absences.dead_for(HEIR_TIMEOUT_NS))
                 if len(membership.voters) > 1:
                     return Objection("no other voter answers, and no learner is ready to take over", is_final=is_final)
                 return Objection("it is the only voter, and no learner is ready to take over", is_final=is_final)
 
         learners = raft.membership.learners if member in raft.membership.voters else ()
-        objection = await RollCall(replica, self._services, self._reservations, learners).objection(judge)
+        objection = await RollCall(
+            self._roster, self._intake, self._health, self._services, self._reservations, learners
+        ).objection(judge)
         if raft.membership.voters == {member} and (not change.steps if objection is None else objection.is_final):
             self._stopping_until_s = trio.current_time() + STOPPING_S
         if objection is not None:
             raise Refused(
                 "quorum-at-risk",
-                f"{name_of(replica, member)} was not removed, because {objection.reason}",
+                f"{self._roster.name_of(member)} was not removed, because {objection.reason}",
                 retry_after=None if objection.is_final else 0.1,
             )
         return change
@@ -316,25 +340,25 @@ class MembershipChanges:
         If this leader failed before then, those voters would still need the vote of the removed member, which may
         already be switched off. Raises ``Unavailable`` after the timeout.
         """
-        term, said_at = self._replica.raft.term, 0
+        term, said_at = self._roster.raft.term, 0
         with trio.move_on_after(KNOWN_TIMEOUT_S):
             while not said_at:
                 try:
                     # Append an empty entry. A member that has stored it also knows that the removal before it is
                     # committed.
-                    said_at, _ = self._replica.raft.propose(b"", EntryKind.NOOP)
-                    self._replica.wake()
+                    said_at, _ = self._roster.raft.propose(b"", EntryKind.NOOP)
+                    self._intake.wake()
                 except ProposalDropped:
                     # Leadership is being transferred. If the transfer succeeds, the next leader's first entry has the
                     # same effect. If it fails, this leader proposes the entry again.
                     if await wait_until(
-                        self._replica,
-                        lambda: self._replica.machine.applied_term > term,
-                        self._replica.timing.election_s,
+                        self._intake,
+                        lambda: self._roster.machine.applied_term > term,
+                        self._roster.timing.election_s,
                     ):
                         return
         if said_at and await wait_until(
-            self._replica, lambda: self._replica.machine.applied_index >= said_at, KNOWN_TIMEOUT_S
+            self._intake, lambda: self._roster.machine.applied_index >= said_at, KNOWN_TIMEOUT_S
         ):
             return
         raise Unavailable(
@@ -349,9 +373,11 @@ class MembershipChanges:
         leadership back and forth, and neither would remove the other. The wait is limited, because a removal may be
         impossible until this member has left.
         """
-        await poll_until(self._replica, lambda: self._removals == 1, self._replica.timing.election_s)
+        await poll_until(self._roster.timing, lambda: self._removals == 1, self._roster.timing.election_s)
         try:
-            return await transfer_leadership(self._replica, None, avoid=self._leaving)
+            return await transfer_leadership(
+                self._roster, self._intake, self._health, self._maintenance, None, avoid=self._leaving
+            )
         except Refused as refused:
             raise Refused(
                 "no-successor",

@@ -10,7 +10,7 @@ import trio
 from tauraft.core import Member
 from tauraft.server.administration.forwarding import NO_ANSWER
 from tauraft.server.administration.node_services import NodeServices
-from tauraft.server.replica import LeaderInfo, Replica
+from tauraft.server.replica import LeaderInfo, Roster
 from tauraft.util.logs import get_logger
 
 ANSWER_TIMEOUT_S: Final = 2.0
@@ -20,18 +20,18 @@ _log = get_logger("tauraft.node")
 
 
 class RemovalWatch:
-    """Sets ``Replica.removed_at`` to the applied index of another member that does not list this one."""
+    """Sets ``Roster.removed_at`` to the applied index of another member that does not list this one."""
 
-    def __init__(self, replica: Replica, services: NodeServices) -> None:
-        self._replica, self._services = replica, services
+    def __init__(self, roster: Roster, services: NodeServices) -> None:
+        self._roster = roster
+        self._services = services
 
     async def run(self) -> None:
-        replica = self._replica
         while self._services.ask is not None:
-            while replica.raft.leader is not None:
-                await replica.leader_lost.wait()
-            leader_known, pause_s = replica.leader_known, replica.timing.election_s
-            while replica.raft.leader is None:
+            while self._roster.raft.leader is not None:
+                await self._roster.leader_lost.wait()
+            leader_known, pause_s = self._roster.leader_known, self._roster.timing.election_s
+            while self._roster.raft.leader is None:
                 with trio.move_on_after(pause_s):
                     await leader_known.wait()
                     break
@@ -39,20 +39,22 @@ class RemovalWatch:
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     async def _ask_members(self) -> None:
-        replica = self._replica
-        for member in sorted(replica.raft.membership.all_members() - {replica.me}):
-            if replica.raft.leader is None and not replica.is_removed and replica.is_connected(member.peer_id):
+        for member in sorted(self._roster.raft.membership.all_members() - {self._roster.me}):
+            if (
+                self._roster.raft.leader is None
+                and not self._roster.is_removed
+                and self._roster.is_connected(member.peer_id)
+            ):
                 with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*NO_ANSWER):
                     await self._ask(member)
 
     async def _ask(self, member: Member) -> None:
-        replica = self._replica
         assert self._services.ask is not None
         status = await self._services.ask(
-            LeaderInfo(member.peer_id, replica.addresses_of(member.peer_id)), "status", {}
+            LeaderInfo(member.peer_id, self._roster.addresses_of(member.peer_id)), "status", {}
         )
         listed = {Member(one["peer_id"], one["incarnation"]) for one in status["members"]}
-        if status["cluster_id"] == replica.cluster_id.hex() and replica.me not in listed:
-            replica.removed_at = max(replica.removed_at, status["applied_index"])
-        if replica.is_removed:
-            _log.warning("%s: this node was removed from the cluster; restart it to rejoin", replica.namespace)
+        if status["cluster_id"] == self._roster.cluster_id.hex() and self._roster.me not in listed:
+            self._roster.removed_at = max(self._roster.removed_at, status["applied_index"])
+        if self._roster.is_removed:
+            _log.warning("%s: this node was removed from the cluster; restart it to rejoin", self._roster.namespace)

@@ -20,23 +20,30 @@ from tauraft.server.administration.members.quorum_safety import Objection, Stand
 from tauraft.server.administration.members.reservations import Reservations
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import poll_until
-from tauraft.server.replica import HealthState, LeaderInfo, Replica, confirm_read, name_of
+from tauraft.server.replica import (
+    HealthMonitor,
+    HealthState,
+    Intake,
+    LeaderInfo,
+    Roster,
+    confirm_read,
+)
 from tauraft.transport.transport import TransportError
 
 TIMEOUT_S: Final = 3.0
 ASK_AGAIN_S: Final = 0.2
 
 
-def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
+def own_answer(roster: Roster, reservations: Reservations) -> dict[str, Any]:
     """Return this member's reply to a quorum check.
 
     ``reserved_s`` is the number of seconds until an operator's permission to stop this member expires. ``cut_off_from``
     lists the peer ids of the members that this member cannot reach.
     """
-    others = sorted(replica.raft.membership.all_members() - {replica.me})
+    others = sorted(roster.raft.membership.all_members() - {roster.me})
     return {
         "reserved_s": reservations.remaining_s(),
-        "cut_off_from": [member.peer_id for member in others if not replica.is_connected(member.peer_id)],
+        "cut_off_from": [member.peer_id for member in others if not roster.is_connected(member.peer_id)],
     }
 
 
@@ -44,11 +51,18 @@ class RollCall:
     """One check of which members are working right now. It covers the voters, and the learners in ``also``."""
 
     def __init__(
-        self, replica: Replica, services: NodeServices, reservations: Reservations, also: Collection[Member] = ()
+        self,
+        roster: Roster,
+        intake: Intake,
+        health: HealthMonitor,
+        services: NodeServices,
+        reservations: Reservations,
+        also: Collection[Member] = (),
     ) -> None:
-        self._replica, self._services, self._reservations = replica, services, reservations
+        self._roster, self._intake, self._health = roster, intake, health
+        self._services, self._reservations = services, reservations
         self._also = frozenset(also)
-        self._term, self._is_leader = replica.raft.term, replica.is_leader
+        self._term, self._is_leader = roster.raft.term, roster.is_leader
         self._reserved_s: dict[Member, float] = {}  # has a value for each member that is confirmed
         self._cut_off_from: dict[Member, frozenset[str]] = {}
 
@@ -59,8 +73,8 @@ class RollCall:
         ``judge`` and the return, so the verdict is still valid when the caller gets it. Raises ``NotLeader`` if the
         leader changes meanwhile.
         """
-        replica, raft = self._replica, self._replica.raft
-        hopeless_at_s = trio.current_time() + replica.timing.election_s
+        raft = self._roster.raft
+        hopeless_at_s = trio.current_time() + self._roster.timing.election_s
 
         def is_decided() -> bool:
             if not self._is_same_term():
@@ -75,32 +89,31 @@ class RollCall:
             )
             return is_hopeless and trio.current_time() >= hopeless_at_s
 
-        deadline_s = trio.current_time() + max(TIMEOUT_S, 2 * replica.timing.election_s)
+        deadline_s = trio.current_time() + max(TIMEOUT_S, 2 * self._roster.timing.election_s)
         # Other requests can run while the nursery exits, so the loop checks the verdict again afterwards.
         while not is_decided() and trio.current_time() < deadline_s:
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(self._call_all)
-                await poll_until(replica, is_decided, max(0.0, deadline_s - trio.current_time()))
+                await poll_until(self._roster.timing, is_decided, max(0.0, deadline_s - trio.current_time()))
                 tasks.cancel_scope.cancel()
         if not self._is_same_term() or raft.leader is None:
             raise NotLeader("the leader changed during the check of the members; nothing was changed, try again")
         return judge(self._standings())
 
     def _is_same_term(self) -> bool:
-        return (self._replica.raft.term, self._replica.is_leader) == (self._term, self._is_leader)
+        return (self._roster.raft.term, self._roster.is_leader) == (self._term, self._is_leader)
 
     def _standings(self) -> Standings:
-        replica = self._replica
         return {
             member: Standing(
-                name_of(replica, member),
+                self._roster.name_of(member),
                 health,
                 is_confirmed=member in self._reserved_s,
                 reserved_s=self._reserved_s.get(member, 0),
                 cut_off_from=self._cut_off_from.get(member, frozenset()),
-                is_leader=member == replica.raft.leader,
+                is_leader=member == self._roster.raft.leader,
             )
-            for member, health in replica.health.members().items()
+            for member, health in self._health.members().items()
         }
 
     async def _call_all(self) -> None:
@@ -108,11 +121,11 @@ class RollCall:
         called: set[Member] = set()
         async with trio.open_nursery() as tasks:
             while True:  # a learner may be promoted meanwhile
-                membership = self._replica.raft.membership
+                membership = self._roster.raft.membership
                 for member in sorted((membership.voters | membership.outgoing | self._also) - called):
                     called.add(member)
                     tasks.start_soon(self._call, member, index)
-                await self._replica.members_changed.wait()
+                await self._roster.members_changed.wait()
 
     async def _newest_index(self) -> Index:
         """Return the log index that a member must reach to count as working.
@@ -120,14 +133,13 @@ class RollCall:
         On the leader, this appends a no-op entry and returns its index. Any other member catches up with the leader,
         and returns its own applied index.
         """
-        replica = self._replica
         if not self._is_leader:
-            await confirm_read(replica)
-            return replica.applied_index
+            await confirm_read(self._intake)
+            return self._roster.machine.applied_index
         while True:
             with suppress(ProposalDropped):  # leadership is being transferred
-                index, _ = replica.raft.propose(b"", EntryKind.NOOP)
-                replica.wake()
+                index, _ = self._roster.raft.propose(b"", EntryKind.NOOP)
+                self._intake.wake()
                 return index
             await trio.sleep(ASK_AGAIN_S)
 
@@ -136,12 +148,13 @@ class RollCall:
 
         Also ask the member whether an operator is about to stop it, and record the answer.
         """
-        replica = self._replica
-        if member == replica.me:
-            self._confirm(member, own_answer(replica, self._reservations))
+        if member == self._roster.me:
+            self._confirm(member, own_answer(self._roster, self._reservations))
             return
         if self._is_leader:
-            await poll_until(replica, lambda: replica.raft.acknowledged().get(member, 0) >= index, float("inf"))
+            await poll_until(
+                self._roster.timing, lambda: self._roster.raft.acknowledged().get(member, 0) >= index, float("inf")
+            )
         while True:
             with suppress(Refused, Unavailable, TransportError, MalformedFrame, TimeoutError):
                 if self._is_leader or (await self._ask(member, "status"))["applied_index"] >= index:
@@ -158,7 +171,7 @@ class RollCall:
 
         Return the member's ``own_answer``, or an empty dict if the member cannot have a reservation.
         """
-        health = self._replica.health.members().get(member)
+        health = self._health.members().get(member)
         if self._services.ask is None or (health is not None and health.state is HealthState.MISSING_PLUGIN):
             return {}  # a member that lacks a plugin answers no requests, so nobody can have reserved its stop
         try:
@@ -169,5 +182,5 @@ class RollCall:
     async def _ask(self, member: Member, method: str) -> Any:
         assert self._services.ask is not None
         return await self._services.ask(
-            LeaderInfo(member.peer_id, self._replica.addresses_of(member.peer_id)), method, {}
+            LeaderInfo(member.peer_id, self._roster.addresses_of(member.peer_id)), method, {}
         )

@@ -16,9 +16,10 @@ from tauraft.limits import HAND_OVER_S
 from tauraft.server.administration.forwarding import NO_ANSWER, TIMEOUT_S
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.past.survey import Survey
-from tauraft.server.replica import LeaderInfo, Replica, confirm_read
+from tauraft.server.replica import Intake, LeaderInfo, Roster, confirm_read
 from tauraft.server.sql.archive import Piece
 from tauraft.server.sql.reach import awaited_copiers, holds_alone
+from tauraft.server.sql.recorder import Recorder
 from tauraft.server.sql.writer import HistoryWriter
 from tauraft.util.logs import get_logger
 
@@ -29,8 +30,11 @@ _log = get_logger("tauraft.sql")
 
 
 class Copying:
-    def __init__(self, replica: Replica, services: NodeServices, survey: Survey) -> None:
-        self._replica, self._recorder, self._ask, self._survey = replica, replica.recorder, services.ask, survey
+    def __init__(
+        self, roster: Roster, intake: Intake, recorder: Recorder, services: NodeServices, survey: Survey
+    ) -> None:
+        self._roster, self._intake, self._recorder = roster, intake, recorder
+        self._recorder, self._ask, self._survey = recorder, services.ask, survey
 
     async def read(self, arguments: dict[str, Any]) -> Any:
         """Handle the request ``history_read``: return the sealed file that has a revision and a part of it, or None."""
@@ -42,9 +46,9 @@ class Copying:
         recorder, pause_s = self._recorder, FIRST_PAUSE_S
         if not recorder.has_files:
             return
-        await confirm_read(self._replica)  # a replay that is refused must leave the files as they are
+        await confirm_read(self._intake)  # a replay that is refused must leave the files as they are
         while True:
-            recorder.gap_found, is_done, generation = trio.Event(), False, self._replica.machine.generation
+            recorder.gap_found, is_done, generation = trio.Event(), False, self._roster.machine.generation
             try:
                 is_filled = await self._fill_gaps()
                 self._end_copying(generation)
@@ -58,7 +62,7 @@ class Copying:
             pause_s = FIRST_PAUSE_S if recorder.gap_found.is_set() else min(2 * pause_s, LONGEST_PAUSE_S)
 
     def _end_copying(self, generation: int) -> None:
-        self._recorder.is_copying = generation != self._replica.machine.generation  # a newer snapshot has come
+        self._recorder.is_copying = generation != self._roster.machine.generation  # a newer snapshot has come
 
     async def is_needed(self) -> bool:
         """Return whether other members are still copying changes that would be out of reach without this member."""
@@ -123,7 +127,7 @@ class Copying:
 
     async def _read(self, member: LeaderInfo, revision: int, offset: int) -> tuple[Piece | None, bytes]:
         assert self._ask is not None
-        arguments = {"cluster": self._replica.cluster_id, "revision": revision, "offset": offset}
+        arguments = {"cluster": self._roster.cluster_id, "revision": revision, "offset": offset}
         with trio.move_on_after(TIMEOUT_S), suppress(*NO_ANSWER):
             if told := await self._ask(member, "history_read", arguments):
                 return Piece(*told[0][: len(Piece._fields)]), told[1]

@@ -16,7 +16,9 @@ from tauraft.server.administration.forwarding import NO_ANSWER
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.past.survey import ANSWER_TIMEOUT_S, Reports, Survey
 from tauraft.server.administration.waiting import wait_for_timers
-from tauraft.server.replica import Replica, confirm_read
+from tauraft.server.replica import Intake, Upgrades, confirm_read
+from tauraft.server.sql.recorder import Recorder
+from tauraft.server.state_machine import Machine
 
 if TYPE_CHECKING:
     from tauraft.server.sql.database import Question
@@ -25,8 +27,18 @@ MAX_SURVEYS: Final = 3  # retention may move the horizon between a survey and th
 
 
 class Queries:
-    def __init__(self, replica: Replica, services: NodeServices, survey: Survey) -> None:
-        self._replica, self._ask, self._survey = replica, services.ask, survey
+    def __init__(
+        self,
+        machine: Machine,
+        intake: Intake,
+        upgrades: Upgrades,
+        recorder: Recorder,
+        services: NodeServices,
+        survey: Survey,
+    ) -> None:
+        self._machine, self._intake, self._upgrades = machine, intake, upgrades
+        self._recorder = recorder
+        self._ask, self._survey = services.ask, survey
 
     async def answer(self, arguments: dict[str, Any]) -> Any:
         """Handle the request ``sql``. The query sees every write that was acknowledged before the call.
@@ -37,18 +49,18 @@ class Queries:
         question = _question_in(arguments)
         if not arguments.get("stale"):
             await self._catch_up(seconds)
-        self._replica.machine.must_have_rows()
+        self._machine.must_have_rows()
         try:
             return await self._run_here(question, arguments, seconds)
         except Compacted as error:
             if FORWARDED in arguments:
                 raise
             refusal = error
-        is_current = not arguments.get("stale") or self._replica.upgrades.caught_up_at >= 0
+        is_current = not arguments.get("stale") or self._upgrades.caught_up_at >= 0
         for _ in range(MAX_SURVEYS):
             reports = await self._survey.collect(is_urgent=True, is_current=is_current)
             if reports.own.has_gap:
-                self._replica.recorder.gap_found.set()
+                self._recorder.gap_found.set()
             if question.horizon == reports.horizon:
                 break
             question = replace(question, horizon=reports.horizon)
@@ -63,17 +75,17 @@ class Queries:
 
     async def _catch_up(self, seconds: float) -> None:
         with trio.move_on_after(max(0.0, seconds)) as waited:
-            await confirm_read(self._replica)
+            await confirm_read(self._intake)
         if waited.cancelled_caught:
             raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
-        machine = self._replica.machine
+        machine = self._machine
         behind = machine.state.lanes.behind(machine.state.wall_ns, machine.state.data_ns)
-        await wait_for_timers(self._replica, behind, waited.deadline - trio.current_time())
+        await wait_for_timers(self._machine, self._intake, behind, waited.deadline - trio.current_time())
 
     async def _run_here(
         self, question: Question, arguments: dict[str, Any], seconds: float, *, moves_horizon: bool = False
     ) -> dict[str, Any]:
-        told = await self._replica.recorder.ask(question, seconds, moves_horizon=moves_horizon)
+        told = await self._recorder.ask(question, seconds, moves_horizon=moves_horizon)
         return {
             "columns": list(told.columns),
             "types": list(told.types),

@@ -11,8 +11,16 @@ from tauraft.errors import Unavailable
 from tauraft.records import dataclass
 from tauraft.server.administration.forwarding import NO_ANSWER
 from tauraft.server.administration.node_services import NodeServices
-from tauraft.server.replica import HealthState, LeaderInfo, Replica, name_of
+from tauraft.server.replica import (
+    Applying,
+    Availability,
+    HealthMonitor,
+    HealthState,
+    LeaderInfo,
+    Roster,
+)
 from tauraft.server.sql.reach import Reach, horizon_of
+from tauraft.server.sql.recorder import Recorder
 from tauraft.util.logs import get_logger
 
 ANSWER_TIMEOUT_S: Final = 3.0
@@ -28,25 +36,34 @@ class Reports:
 
 
 class Survey:
-    def __init__(self, replica: Replica, services: NodeServices) -> None:
-        self._replica, self._ask = replica, services.ask
+    def __init__(
+        self,
+        roster: Roster,
+        availability: Availability,
+        health: HealthMonitor,
+        applying: Applying,
+        recorder: Recorder,
+        services: NodeServices,
+    ) -> None:
+        self._roster, self._availability, self._health = roster, availability, health
+        self._applying, self._recorder = applying, recorder
+        self._ask = services.ask
         self.is_leaving = self._is_current = False
         self._last_reports: dict[str, Reach] = {}  # by peer id
 
     async def report(self, arguments: dict[str, Any]) -> Any:
         """Handle the request ``history_reach``. With ``is_urgent``, the caller waits for this member to fill its gaps."""
         self.must_serve(arguments)
-        reach = await self._replica.recorder.reach()
+        reach = await self._recorder.reach()
         if reach.has_gap and arguments.get("is_urgent"):
-            self._replica.recorder.gap_found.set()
+            self._recorder.gap_found.set()
         return list(reach._replace(is_leaving=self.is_leaving))
 
     def must_serve(self, arguments: dict[str, Any]) -> None:
         """Raise ``Unavailable`` unless this member may pass on its history."""
-        replica = self._replica
-        if arguments["cluster"] != replica.cluster_id:  # a recovered member keeps its peer id
+        if arguments["cluster"] != self._roster.cluster_id:  # a recovered member keeps its peer id
             raise Unavailable("this member's history is that of another cluster")
-        if replica.applying.is_resyncing or not replica.condition.has_trusted_rows:
+        if self._applying.is_resyncing or not self._availability.condition.has_trusted_rows:
             raise Unavailable("this member's latest changes may differ from those of the majority")
 
     async def collect(self, *, is_urgent: bool = False, is_current: bool = False) -> Reports:
@@ -55,26 +72,26 @@ class Survey:
         ``is_current`` says that a leader has confirmed this replica's state. Until one has, its list of members may be old.
         """
         self._is_current |= is_current
-        replica, recorder, ask = self._replica, self._replica.recorder, self._ask
+        recorder, ask = self._recorder, self._ask
         own = await recorder.reach()
-        healths = {member: health for member, health in replica.health.members().items() if member != replica.me}
+        healths = {member: health for member, health in self._health.members().items() if member != self._roster.me}
         found: dict[LeaderInfo, Reach] = {}
 
         async def ask_one(member: LeaderInfo) -> None:
             assert ask is not None
             with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*NO_ANSWER):  # 762457d refuses the request
-                told = await ask(member, "history_reach", {"cluster": replica.cluster_id, "is_urgent": is_urgent})
+                told = await ask(member, "history_reach", {"cluster": self._roster.cluster_id, "is_urgent": is_urgent})
                 found[member] = Reach(*told[: len(Reach._fields)])
 
         async with trio.open_nursery() as tasks:
             for member, health in healths.items():
                 if ask is not None and (
-                    health.state is not HealthState.UNREACHABLE or replica.is_connected(member.peer_id)
+                    health.state is not HealthState.UNREACHABLE or self._roster.is_connected(member.peer_id)
                 ):
-                    tasks.start_soon(ask_one, LeaderInfo(member.peer_id, replica.addresses_of(member.peer_id)))
+                    tasks.start_soon(ask_one, LeaderInfo(member.peer_id, self._roster.addresses_of(member.peer_id)))
         answered = {member.peer_id for member in found}
-        members = {*healths, *replica.raft.membership.all_members()} - {replica.me}
-        silent = sorted(name_of(replica, member) for member in members if member.peer_id not in answered)
+        members = {*healths, *self._roster.raft.membership.all_members()} - {self._roster.me}
+        silent = sorted(self._roster.name_of(member) for member in members if member.peer_id not in answered)
         known = self._last_reports | {member.peer_id: reach for member, reach in found.items()}
         self._last_reports = {member.peer_id: known[member.peer_id] for member in members if member.peer_id in known}
         earlier = [reach for peer_id, reach in self._last_reports.items() if peer_id not in answered]

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tauraft.core import Member
-
-if TYPE_CHECKING:
-    from tauraft.server.replica.replica import Replica
+from tauraft.server.replica.roster import Roster
 
 SPEAK_AFTER_NS: Final = 3_000_000_000
 ADVISE_AFTER_NS: Final = 30_000_000_000
@@ -20,67 +18,51 @@ LOST_TAIL_ADVICE: Final = (
 )
 
 
-def unavailable_reason(replica: Replica) -> str:
-    """Return a short explanation of why the replica cannot serve requests.
+def is_election_overdue(roster: Roster) -> bool:
+    """Return whether the replica has had no leader for longer than a normal election can take."""
+    return roster.raft.leader is None and _leaderless_ns(roster) >= SPEAK_AFTER_NS
 
-    While there is a leader, only a closed gate is a reason. The same holds for the first 3 s without a leader, because a
-    normal election can take that long.
-    """
-    since = replica.leaderless_since_ns
-    if replica.raft.leader is not None or replica.clock_ns() - since < SPEAK_AFTER_NS:
-        return replica.gate.reason
-    if replica.suspension is not None:
-        return replica.suspension.reason
-    membership = replica.raft.membership
-    if replica.is_removed:
+
+def _leaderless_ns(roster: Roster) -> int:
+    return roster.clock.monotonic_ns() - roster.leaderless_since_ns
+
+
+def why_no_leader(roster: Roster, *, is_tail_suspect: bool) -> str:
+    """Return a short explanation of why the replica has no leader."""
+    membership = roster.raft.membership
+    if roster.is_removed:
         return "waiting: this node is no longer a member; it was removed from the cluster and has not been readmitted"
-    running = sorted(membership.voters.difference(_voters_away(replica)))
-    if len(running) <= len(membership.voters) // 2 and replica.clock_ns() - since >= ADVISE_AFTER_NS:
-        return voters_running(replica) + MAJORITY_ADVICE
-    if replica.trust.is_tail_suspect:
-        return voters_running(replica) + LOST_TAIL_ADVICE
-    return voters_running(replica) + _possible_blockers(replica, running)
+    running = sorted(membership.voters.difference(_voters_away(roster)))
+    if len(running) <= len(membership.voters) // 2 and _leaderless_ns(roster) >= ADVISE_AFTER_NS:
+        return voters_running(roster) + MAJORITY_ADVICE
+    if is_tail_suspect:
+        return voters_running(roster) + LOST_TAIL_ADVICE
+    return voters_running(roster) + _possible_blockers(roster, running)
 
 
-def voters_running(replica: Replica) -> str:
+def voters_running(roster: Roster) -> str:
     """Return a status message for a replica without a leader: how many voters it can reach, and which it cannot."""
-    count, away = len(replica.raft.membership.voters), _voters_away(replica)
+    count, away = len(roster.raft.membership.voters), _voters_away(roster)
     if not away:
         return "waiting: all members are running, but no leader has been elected yet"
-    names = ", ".join(name_of(replica, member) for member in away)
+    names = ", ".join(roster.name_of(member) for member in away)
     return f"waiting: {count - len(away)} of {count} members running ({names} not reachable)"
 
 
-def _voters_away(replica: Replica) -> list[Member]:
-    voters = sorted(replica.raft.membership.voters)
-    return [member for member in voters if member != replica.me and not replica.is_connected(member.peer_id)]
+def _voters_away(roster: Roster) -> list[Member]:
+    voters = sorted(roster.raft.membership.voters)
+    return [member for member in voters if member != roster.me and not roster.is_connected(member.peer_id)]
 
 
-def _possible_blockers(replica: Replica, running: list[Member]) -> str:
+def _possible_blockers(roster: Roster, running: list[Member]) -> str:
     """Return a hint for an error message that names the voters that lack a plugin, or "" if there are none.
 
     Such a voter can block an election. It never leads. If it has the longest log, it also votes for no other member,
     because it may hold committed entries that the others lack (SAFETY 27).
     """
-    rows = replica.machine.system.replicas
-    lacking = [member for member in running if member.peer_id in rows and not replica.upkeep.runs_all(member)]
-    if not lacking or len(running) <= len(replica.raft.membership.voters) // 2:
+    rows = roster.machine.system.replicas
+    lacking = [member for member in running if member.peer_id in rows and not roster.runs_all(member)]
+    if not lacking or len(running) <= len(roster.raft.membership.voters) // 2:
         return ""
-    names = ", ".join(name_of(replica, member) for member in lacking)
+    names = ", ".join(roster.name_of(member) for member in lacking)
     return f"; a voter that lacks a plugin can block the election, so install the missing package on {names}"
-
-
-def name_of(replica: Replica, member: Member) -> str:
-    """Return a readable name for a member, which starts with its host name.
-
-    The member's label is added if it is unique on that host. If the member shares its host and has no unique label, the
-    last characters of its peer id are added instead.
-    """
-    rows = replica.machine.system.replicas
-    row = rows.get(member.peer_id)
-    if row is None or not row.host:
-        return f"peer ...{member.peer_id[-6:]}"
-    there = [other.label for other in rows.values() if other.host == row.host]
-    if row.label and there.count(row.label) == 1:
-        return f"{row.host} ({row.label})"
-    return row.host if len(there) == 1 else f"{row.host} (peer ...{member.peer_id[-6:]})"

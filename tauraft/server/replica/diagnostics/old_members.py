@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.protocol.calls import UPGRADE_STEP
-from tauraft.server.replica.diagnostics.no_leader_reason import name_of
+from tauraft.server.replica.maintenance.offers import Offers
+from tauraft.server.replica.roster import Roster
 from tauraft.server.state_machine import Registry, ReplicaRow, decode_fields, levels
 
-if TYPE_CHECKING:
-    from tauraft.server.replica.replica import Replica
 
-
-def start_obstacle(replica: Replica) -> str:
+def start_obstacle(roster: Roster, offers: Offers, offered_level: int) -> str:
     """Return why no program may start on this member yet, or "" if programs may start."""
-    machine, offers = replica.machine, replica.upgrades.offers
+    machine = roster.machine
     # At the previous release's level, an older member has stopped applying, and cannot lead.
-    if machine.state.level >= levels.PREVIOUS or replica.upkeep.offered_level < LOWEST_LEVEL:
+    if machine.state.level >= levels.PREVIOUS or offered_level < LOWEST_LEVEL:
         return ""
     is_too_low = machine.state.level < LOWEST_LEVEL
     old = [
-        name_of(replica, member)
-        for member in sorted(replica.raft.membership.all_members() - {replica.me})
+        roster.name_of(member)
+        for member in sorted(roster.raft.membership.all_members() - {roster.me})
         if (row := offers.row_of(member)) is not None and _is_too_old(row, machine.registry)
-        if is_too_low or replica.is_connected(member.peer_id)
+        if is_too_low or roster.is_connected(member.peer_id)
     ]
     if old:
         return (

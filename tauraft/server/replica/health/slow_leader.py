@@ -11,22 +11,19 @@ voters' reports. ``Handover`` collects these inputs from a replica, starts the t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from tauraft.core import Member
 from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
-from tauraft.server.replica.diagnostics.no_leader_reason import name_of
 from tauraft.server.replica.health.disk_speed import RECENT_NS, SLOW_SYNC_NS, DiskSpeed, is_much_slower
+from tauraft.server.replica.health.monitor import HealthMonitor
+from tauraft.server.replica.roster import Roster
 from tauraft.util.logs import get_logger
-
-if TYPE_CHECKING:
-    from tauraft.server.replica.replica import Replica
 
 _log = get_logger("tauraft.node")
 PERSISTENT_NS: Final = 5 * SECOND_NS  # how long the leader's disk must stay much slower than another voter's
-QUARANTINE_NS: Final = 3_600 * SECOND_NS  # a former slow leader is not chosen as a successor for this long
 # If a leader has no slow write for this long, the load of leading is not what slows its disk.
 PROOF_NS: Final = 10 * SECOND_NS
 # The delay after a failed transfer; it doubles each time, because a transfer pauses writes.
@@ -49,7 +46,7 @@ class Voter:
     Attributes:
         sync_ns: The recent duration of its log writes, or 0 if that is unknown.
         is_ready: It has stored and applied the log, and has every active plugin.
-        was_slow_leader: Within the last ``QUARANTINE_NS``, it was the leader while its disk was much slower than
+        was_slow_leader: Within the last ``remarks.QUARANTINE_NS``, it was the leader while its disk was much slower than
             another voter's.
         ranks: How new its releases of the plugins are (``Releases.ranks_of``).
     """
@@ -134,55 +131,47 @@ class SlowLeaderPolicy:
 class Handover:
     """Transfers a replica's leadership when ``SlowLeaderPolicy`` finds that its disk is too slow."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, roster: Roster, health: HealthMonitor, ranks_of: Callable[[Member], tuple[int, ...]]) -> None:
+        self._roster, self._health, self._ranks_of = roster, health, ranks_of
         self._policy: SlowLeaderPolicy | None = None
         self._term = 0
         # A restart forgets this time. That is safe, because a member is chosen as a successor only after it has
         # reported fast log writes.
-        self._led_slowly_ns: int | None = None
         self._review_at_ns = self._warn_at_ns = 0
-
-    def was_slow_leader(self, now_ns: int) -> bool:
-        """Return whether this replica recently led with a slow disk, even if it could not transfer its leadership.
-
-        "Slow" means much slower than another voter's disk, and "recently" means within ``QUARANTINE_NS``.
-        """
-        return self._led_slowly_ns is not None and now_ns - self._led_slowly_ns < QUARANTINE_NS
 
     def tick(self, now_ns: int) -> None:
         """Transfer leadership or log a warning if the leader's disk is too slow. Call this at each tick of a leader."""
-        replica, raft = self._replica, self._replica.raft
+        roster, raft, health = self._roster, self._roster.raft, self._health
         if self._policy is None or self._term != raft.term:
-            self._policy, self._term, self._warn_at_ns = SlowLeaderPolicy(replica.disk_speed, now_ns), raft.term, 0
+            self._policy, self._term, self._warn_at_ns = SlowLeaderPolicy(health.disk_speed, now_ns), raft.term, 0
         if now_ns < self._review_at_ns or not self._policy.is_disk_slow(now_ns):
             return
         self._review_at_ns = now_ns + REVIEW_NS
-        replica.health.ask_for_reports()
+        health.ask_for_reports()
         if raft.membership.is_joint or raft.has_pending_change or raft.status().transferee is not None:
             return
         decision = self._policy.decide(self._other_voters(now_ns), now_ns)
         if decision is None:
             return
-        self._led_slowly_ns = now_ns
-        sync_s = replica.disk_speed.sync_ns(now_ns) / SECOND_NS
+        health.remarks.led_slowly_ns = now_ns
+        sync_s = health.disk_speed.sync_ns(now_ns) / SECOND_NS
         found = f"this leader's disk is slow: a write takes {sync_s:.2f} s, much longer than on other members"
         if decision.successor is not None:
-            _log.warning("%s; transferring leadership to %s", found, name_of(replica, decision.successor))
+            _log.warning("%s; transferring leadership to %s", found, roster.name_of(decision.successor))
             raft.transfer(decision.successor)
         elif now_ns >= self._warn_at_ns:
             self._warn_at_ns = now_ns + REPEAT_WARNING_NS
             _log.warning("%s; it remains the leader, because %s", found, decision.obstacle)
 
     def _other_voters(self, now_ns: int) -> list[Voter]:
-        replica = self._replica
-        members, voters = replica.health.members(), []
-        for member in sorted(replica.raft.membership.voters - {replica.me}):
-            found = replica.health.report_of(member)
+        roster, health = self._roster, self._health
+        members, voters = health.members(), []
+        for member in sorted(roster.raft.membership.voters - {roster.me}):
+            found = health.report_of(member)
             if found is None or now_ns - found[1] > FRESH_NS:
                 voters.append(Voter(member))
             else:
-                is_ready = members[member].is_ready and replica.upkeep.runs_all(member)
-                ranks = replica.releases.ranks_of(member)
+                is_ready = members[member].is_ready and roster.runs_all(member)
+                ranks = self._ranks_of(member)
                 voters.append(Voter(member, found[0].health.sync_ns, is_ready, found[0].was_slow_leader, ranks))
         return voters

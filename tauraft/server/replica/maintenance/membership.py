@@ -8,19 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tauraft.core import Member, Membership, MembershipChange, Step, StepKind
 from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
+from tauraft.server.replica.gate import Gate
+from tauraft.server.replica.health.monitor import HealthMonitor
 from tauraft.server.replica.health.states import HealthState, ObservedHealth
 from tauraft.server.replica.maintenance import replacement
+from tauraft.server.replica.maintenance.absences import Absences
+from tauraft.server.replica.maintenance.quota_keeper import QuotaKeeper
 from tauraft.server.replica.maintenance.replacement import Domain, Replacement, choose_demotions, choose_replacement
 from tauraft.server.replica.replica_config import ReplicaConfig
+from tauraft.server.replica.roster import Roster
 from tauraft.util.logs import get_logger
-
-if TYPE_CHECKING:
-    from tauraft.server.replica.replica import Replica
 
 _log = get_logger("tauraft.node")
 RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change
@@ -48,15 +50,24 @@ class MembershipUpkeep:
     value of 0 turns the removal off.
     """
 
-    def __init__(self, replica: Replica, config: ReplicaConfig) -> None:
-        self._replica, self._absences = replica, replica.absences
+    def __init__(
+        self,
+        roster: Roster,
+        health: HealthMonitor,
+        gate: Gate,
+        absences: Absences,
+        quota_keeper: QuotaKeeper,
+        config: ReplicaConfig,
+    ) -> None:
+        self._roster, self._health, self._gate = roster, health, gate
+        self._absences, self._quota_keeper = absences, quota_keeper
         self._max_voters, self._expect = config.max_voters, config.expect
         self._forget_after_ns = int(config.forget_after_s * SECOND_NS)
         self._replaced_ns: int | None = None
 
     def change(self, now_ns: int) -> DueChange | None:
         """Return the membership change that is due, if any. Call ``has_begun`` after proposing it."""
-        raft, monitor = self._replica.raft, self._replica.health
+        raft, monitor = self._roster.raft, self._health
         membership = raft.membership
         if not membership.learners and monitor.is_quiet and not self._absences.has_records:
             self._absences.reset()  # all members are healthy voters
@@ -82,7 +93,7 @@ class MembershipUpkeep:
         do not count towards the number, because they are due to be replaced.
         """
         voters = len(membership.voters)
-        if voters == 1 and self._replica.gate.reason:
+        if voters == 1 and self._gate.reason:
             return None  # another leader might not know why the gate is closed (SAFETY 109)
         for size in RUNG_SIZES:
             if voters < size <= self._max_voters and voters - len(dead) + len(caught_up) >= size:
@@ -136,18 +147,14 @@ class MembershipUpkeep:
             )
 
     def _domain_of(self, member: Member) -> Domain:
-        row = self._replica.machine.system.replicas.get(member.peer_id)
+        row = self._roster.machine.system.replicas.get(member.peer_id)
         return (member.peer_id, "") if row is None else (row.machine_id, row.disk)
 
     def _is_due_for_promotion(self, learner: Member) -> bool:
-        replica = self._replica
         return (
-            replica.health.is_stable(learner)
-            and self.may_vote(learner)
-            and not replica.quota_keeper.is_too_small(learner)
+            self._health.is_stable(learner) and self.may_vote(learner) and not self._quota_keeper.is_too_small(learner)
         )
 
     def may_vote(self, learner: Member) -> bool:
         """Return whether ``learner`` has every active plugin, and is not barred from voting by its join token."""
-        replica = self._replica
-        return learner.peer_id not in replica.machine.system.lasting_learners and replica.upkeep.runs_all(learner)
+        return learner.peer_id not in self._roster.machine.system.lasting_learners and self._roster.runs_all(learner)

@@ -11,30 +11,32 @@ upgrade in place, and a replay with the fixed code would then succeed where the 
 It also happens when the cluster reaches level 8, because the entries before that run the installed handlers (SAFETY 100).
 
 None of this is replicated or stored. After a restart, the replica works out from its snapshots' headers what is left to
-do. The members share the result (``OldVersions.cleared``) in their health frames, for the status to show.
+do. The members share the result (``Remarks.cleared``) in their health frames, for the status to show.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final
 
 import trio
 
 from tauraft.core import Index
 from tauraft.errors import TauraftError
+from tauraft.server.replica.availability import Availability
+from tauraft.server.replica.health.monitor import HealthMonitor
+from tauraft.server.replica.health.remarks import Versions
+from tauraft.server.replica.intake import Intake
+from tauraft.server.replica.maintenance.periodic import Upkeep
+from tauraft.server.replica.snapshots.compaction import Compaction
+from tauraft.server.replica.snapshots.mover import SnapshotMover
 from tauraft.server.replica.stored_log import StoredLog, entries_after
 from tauraft.server.state_machine import Machine, levels, read_header, receipts_in
 from tauraft.storage.snapshot_store import Manifest
 from tauraft.util.names import SYSTEM, is_bundled
 
-if TYPE_CHECKING:
-    from tauraft.server.replica.replica import Replica
-
 RETIRED: Final = 0  # stands for the version of a retired plugin
 STEP_PAUSE_S: Final = 0.2
-Versions: TypeAlias = Mapping[str, int]  # by the name of the plugin
 
 
 def versions_of(machine: Machine) -> Versions:
@@ -50,11 +52,19 @@ class OldVersions:
     All methods are called in the engine's event loop.
     """
 
-    def __init__(self, replica: Replica, log: StoredLog) -> None:
-        # The plugins that have been upgraded or retired, and for which this replica needs no other version any more.
-        # It also has ``SYSTEM`` once no entry below level 8 is left that ran a third-party plugin.
-        self.cleared: Versions = {}
-        self._replica, self._machine, self._log = replica, replica.machine, log
+    def __init__(
+        self,
+        machine: Machine,
+        log: StoredLog,
+        snapshots: SnapshotMover,
+        compaction: Compaction,
+        health: HealthMonitor,
+        availability: Availability,
+        intake: Intake,
+        upkeep: Upkeep,
+    ) -> None:
+        self._machine, self._log, self._mover, self._compaction = machine, log, snapshots, compaction
+        self._health, self._availability, self._intake, self._upkeep = health, availability, intake, upkeep
         self._generation = self._machine.generation
         self._rows: list[object] = []  # the system rows from which the next two attributes were derived
         self._versions = versions_of(self._machine)
@@ -69,7 +79,7 @@ class OldVersions:
         """Resume what an earlier process left undone. Call this when the replica runs, before it applies an entry."""
         newest = self._log.snapshot.index
         if changed := [name for name, version in self._versions.items() if version != 1]:
-            stored = [one for one in self._replica.snapshots.stored() if one.meta.index <= newest]
+            stored = [one for one in self._mover.stored() if one.meta.index <= newest]
             self._snapshots = {one.meta.index for one in stored}
             for name in changed:
                 # The entries before the oldest snapshot with this version are unknown, so assume the worst of them.
@@ -113,19 +123,19 @@ class OldVersions:
 
     def _update(self) -> None:
         """Publish which plugins are cleared, and start the background task if some are not."""
-        replica, first = self._replica, self._log.store.first_index
+        first = self._log.store.first_index
         needed = self._needed_through = {name: last for name, last in self._needed_through.items() if last >= first}
         cleared = {name: version for name, version in self._versions.items() if version != 1 and name not in needed}
         if self._versions and self._level >= levels.LOGS_EFFECTS and SYSTEM not in needed:
             cleared[SYSTEM] = levels.LOGS_EFFECTS
-        replica.compaction.owed_index = max(needed.values(), default=0)
-        if cleared != self.cleared:
-            self.cleared = cleared
-            replica.health.report_soon()
-            replica.wake()
-        if needed and not self._is_working and replica.snapshots.spawn is not None:
+        self._compaction.owed_index = max(needed.values(), default=0)
+        if cleared != self._health.remarks.cleared:
+            self._health.remarks.cleared = cleared
+            self._health.report_soon()
+            self._intake.wake()
+        if needed and not self._is_working and self._mover.spawn is not None:
             self._is_working = True
-            replica.snapshots.spawn(self._work)
+            self._mover.spawn(self._work)
 
     async def _work(self) -> None:
         while self._needed_through:
@@ -137,19 +147,19 @@ class OldVersions:
         self._snapshots.clear()
 
     def _has_reliable_rows(self) -> bool:
-        return self._replica.condition.may_drop_old_versions
+        return self._availability.condition.may_drop_old_versions
 
     async def _step(self, needed_through: Index) -> None:
-        replica, newest = self._replica, self._log.snapshot.index
+        newest = self._log.snapshot.index
         self._snapshots.add(newest)
         if fallbacks := [index for index in self._snapshots if needed_through <= index < newest]:
-            replica.compaction.discard_through(min(fallbacks))
+            self._compaction.discard_through(min(fallbacks))
         elif self._machine.applied_index > newest:
-            await replica.compaction.take_soon()
+            await self._compaction.take_soon()
         else:
             # The second snapshot needs a later entry. In an idle cluster, a repeated announcement provides one.
             with suppress(TauraftError):  # there is no leader, or the queue is full
-                replica.propose_system(replica.upkeep.announcement())
+                self._intake.propose_system(self._upkeep.announcement())
             await trio.sleep(STEP_PAUSE_S)
 
 

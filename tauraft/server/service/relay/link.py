@@ -113,7 +113,7 @@ class RelayedLink:
                 message = decode_to_client(frame)
                 if not isinstance(message, Welcome):
                     self._deliver(message)
-                elif message.cluster_id == self._replica.cluster_id:
+                elif message.cluster_id == self._replica.roster.cluster_id:
                     is_welcomed.set()  # do not forward this Welcome, because the client already has this node's
                 else:
                     return
@@ -128,6 +128,10 @@ class RelayedLink:
             self.calls_in_flight.discard(message.request)
             if message.request == REQUEST:
                 return
-        elif isinstance(message, LeaderIs) and message.peer_id == self._replica.peer_id and not self._replica.is_leader:
+        elif (
+            isinstance(message, LeaderIs)
+            and message.peer_id == self._replica.roster.peer_id
+            and not self._replica.roster.is_leader
+        ):
             message = LeaderIs("", ())  # the other member does not know yet that this member has stepped down
         self._end.deliver(message)

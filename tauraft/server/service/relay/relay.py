@@ -25,7 +25,7 @@ from tauraft.keys import Rank
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Ask, Call, Failed, Hello, Open, Response, Submit, ToReplica, Watch, encode
 from tauraft.protocol.calls import is_relayed
-from tauraft.server.replica import Authority, Replica, refusal, watch_refusal
+from tauraft.server.replica import Authority, ServedReplica, refusal, watch_refusal
 from tauraft.server.service.connections import ClientConnection, LocalConnection, failure
 from tauraft.server.service.relay.calls import answer_relay_call
 from tauraft.server.service.relay.link import RelayedLink
@@ -62,7 +62,7 @@ class Relay:
 
     def __init__(
         self,
-        replica: Replica,
+        replica: ServedReplica,
         transport: Transport,
         *,
         authority: Authority | None = None,
@@ -94,8 +94,8 @@ class Relay:
         self._host = host
         async with trio.open_nursery() as tasks:
             tasks.start_soon(self.route.run, self)
-            await self._replica.stopped.wait()
-            host.stop_serving_here(str(self._replica.missing_plugin))
+            await self._replica.availability.stopped.wait()
+            host.stop_serving_here(str(self._replica.availability.missing_plugin))
             self.begin_holding()
 
     def greets(self, end: ClientConnection, start: Callable[[Callable[[], Awaitable[object]]], object]) -> None:
@@ -112,7 +112,7 @@ class Relay:
     def _is_own(self, end: ClientConnection) -> bool:
         # Relay only clients that already have this node's identity. The other member sees every relayed client as this
         # node, so any other client would gain its rights.
-        return end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.peer_id
+        return end.is_of_host and end.rank is Rank.MEMBER and end.peer_id == self._replica.roster.peer_id
 
     def move_to_newer_leader(self, end: ClientConnection) -> None:
         """Reconnect a process on this host to the leader, if that has newer code. Call this when its call lacks code."""
@@ -123,8 +123,12 @@ class Relay:
             end.turn_away("the leader has plugin code that this member lacks; reconnect now")
 
     def _newer_leader(self) -> str:
-        replica, leader = self._replica, self._replica.raft.leader
-        return leader.peer_id if leader is not None and replica.releases.is_newer(leader, replica.me) else ""
+        replica, leader = self._replica, self._replica.roster.raft.leader
+        return (
+            leader.peer_id
+            if leader is not None and replica.maintenance.releases.is_newer(leader, replica.roster.me)
+            else ""
+        )
 
     def takes(self, end: ClientConnection, message: ToReplica) -> bool:
         """Relay, queue or refuse a message from a client on this host.
@@ -133,7 +137,7 @@ class Relay:
         """
         link = self.links.get(end)
         if link is None and self._hold_until_s is None:
-            missing = self._replica.missing_plugin
+            missing = self._replica.availability.missing_plugin
             if missing is None or (isinstance(message, Hello) and self.route.through):
                 return False
             end.turn_away(str(missing))
@@ -209,7 +213,10 @@ class Relay:
             case Call():
                 return not is_relayed(message.method, message.arguments)
             case Ask(consistency="stale"):
-                return self._replica.condition.serves_stale and message.seen_index <= self._replica.applied_index
+                return (
+                    self._replica.availability.condition.serves_stale
+                    and message.seen_index <= self._replica.machine.applied_index
+                )
         return False
 
     def _refusal(self, end: ClientConnection, message: ToReplica) -> Failed | None:
@@ -247,7 +254,7 @@ class Relay:
 
         def decode(data: bytes) -> Message[Any]:
             try:
-                return self._replica.decode(data)
+                return self._replica.intake.admission.decode(data)
             except errors.InvalidCommand as error:
                 undecodable.append(error)
                 raise
@@ -268,7 +275,7 @@ class Relay:
 
         The client does not wait for a replica that cannot catch up, such as one that has no leader.
         """
-        can_catch_up = self._replica.leader is not None and self._replica.condition.accepts_commands
+        can_catch_up = self._replica.roster.leader is not None and self._replica.availability.answers_commands
         is_catching_up = self.route.is_starting and can_catch_up
         return self._has_closed_dead_sessions and not (is_catching_up and isinstance(end, LocalConnection))
 
@@ -289,9 +296,9 @@ class Relay:
             return
         if self.route.others():
             self.is_engaged = True
-            self._hold_until_s = trio.current_time() + HOLD_FOR * self._replica.timing.election_s
+            self._hold_until_s = trio.current_time() + HOLD_FOR * self._replica.roster.timing.election_s
             self.route.suspect()
-        elif self._replica.missing_plugin is not None:
+        elif self._replica.availability.missing_plugin is not None:
             self._stop_holding()
 
     def _hold(self, end: ClientConnection, message: ToReplica) -> None:
@@ -301,7 +308,7 @@ class Relay:
             self._stop_holding()
 
     def _stop_holding(self) -> None:
-        missing = self._replica.missing_plugin
+        missing = self._replica.availability.missing_plugin
         held, self._held, self._held_bytes, self._hold_until_s = self._held, [], 0, None
         self.is_engaged = bool(self.route.through or self.links) or missing is not None
         if missing is not None and not self.route.through:
@@ -314,5 +321,5 @@ class Relay:
     async def _connect(self, peer_id: str) -> MessageStream:
         replica = self._replica
         return await self._transport.connect(
-            replica.namespace, peer_id=peer_id, addresses=replica.addresses_of(peer_id)
+            replica.roster.namespace, peer_id=peer_id, addresses=replica.roster.addresses_of(peer_id)
         )

@@ -21,7 +21,7 @@ import trio
 
 from tauraft.errors import TauraftError
 from tauraft.protocol import MalformedFrame, Welcome
-from tauraft.server.replica import Replica
+from tauraft.server.replica import ServedReplica
 from tauraft.server.service.relay.calls import MemberCalls
 from tauraft.transport.transport import MessageStream, TransportError
 from tauraft.util.logs import get_logger
@@ -72,16 +72,16 @@ class RouteUser(Protocol):
 class _OwnTest:
     """Probes whether the local member can complete linearizable reads, with one read in flight at a time."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: ServedReplica) -> None:
         self._replica = replica
         self._asked_s: float | None = None
-        self._limit_s = READ_WITHIN * replica.timing.election_s
+        self._limit_s = READ_WITHIN * replica.roster.timing.election_s
         self._passed_since_s: float | None = None
 
     @property
     def is_blocked(self) -> bool:
         """Whether the local member is known to be unable to serve, so that waiting for a probe is pointless."""
-        return not self._replica.condition.accepts_commands
+        return not self._replica.availability.answers_commands
 
     def passed_for_s(self) -> float | None:
         """Return for how many seconds the local member has passed every probe, or None if it is failing."""
@@ -96,7 +96,7 @@ class _OwnTest:
     def ask(self) -> None:
         if self._asked_s is None and not self.is_blocked:
             self._asked_s = trio.current_time()
-            self._replica.read_index(partial(self._answered, self._asked_s))
+            self._replica.intake.read_index(partial(self._answered, self._asked_s))
 
     def _answered(self, asked_s: float, index: int | None) -> None:
         self._asked_s, now_s = None, trio.current_time()
@@ -112,9 +112,9 @@ class RelayRoute:
     ``has_ended`` reports whether the local process with a given presence id has exited.
     """
 
-    def __init__(self, replica: Replica, connect: Connect, has_ended: Callable[[str], bool] | None) -> None:
+    def __init__(self, replica: ServedReplica, connect: Connect, has_ended: Callable[[str], bool] | None) -> None:
         self._replica, self._connect, self._has_ended = replica, connect, has_ended
-        self._election_s = replica.timing.election_s
+        self._election_s = replica.roster.timing.election_s
         self._own = _OwnTest(replica)
         self.leader = ""  # the leader that the relay target last reported
         self._wake = trio.Event()
@@ -126,13 +126,13 @@ class RelayRoute:
     @property
     def through(self) -> str:
         """The peer id of the member to which client requests are being relayed, or "" if they are served locally."""
-        return self._replica.relayed_through
+        return self._replica.availability.relayed_through
 
     def others(self) -> list[str]:
         """Return the peer ids of the other members, voters first."""
-        membership = self._replica.raft.membership
+        membership = self._replica.roster.raft.membership
         members = sorted(membership.all_members(), key=lambda member: (member not in membership.voters, member))
-        return list(dict.fromkeys(one.peer_id for one in members if one.peer_id != self._replica.peer_id))
+        return list(dict.fromkeys(one.peer_id for one in members if one.peer_id != self._replica.roster.peer_id))
 
     def suspect(self) -> None:
         """Schedule a health probe of the local member or, while requests are being relayed, of the relay target."""
@@ -150,7 +150,9 @@ class RelayRoute:
     async def _follow_outage(self, user: RouteUser) -> None:
         """Relay the clients' requests to any working member for as long as the local member cannot serve them."""
         self._own.forget()
-        wait = WAIT_AT_START if self.is_starting else READ_WITHIN if self._replica.leader else WAIT_WITHOUT_LEADER
+        wait = (
+            WAIT_AT_START if self.is_starting else READ_WITHIN if self._replica.roster.leader else WAIT_WITHOUT_LEADER
+        )
         if not self._own.is_blocked and await self._recovers_within(wait):
             return
         while self.others():
@@ -186,7 +188,7 @@ class RelayRoute:
                 await trio.sleep(POLL_EVERY * self._election_s)
                 with trio.move_on_after((ROUND_EVERY - POLL_EVERY) * self._election_s):
                     # ``start()`` waits for the end of the relaying, so notice at once that the member has caught up.
-                    is_catching_up = self.is_starting and self._replica.leader and not self._own.is_blocked
+                    is_catching_up = self.is_starting and self._replica.roster.leader and not self._own.is_blocked
                     await (self._recovers_within(ROUND_EVERY) if is_catching_up else self._wake.wait())
             elif self._own.passed_for_s() is None:
                 await trio.sleep(POLL_EVERY * self._election_s)
@@ -205,40 +207,40 @@ class RelayRoute:
             return False
         # No probation period is needed for a member that was only catching up after its start. Nor is it needed for the
         # leader, through which every request passes anyway.
-        needed = 0.0 if self.is_starting or self._replica.is_leader else self._return_after
+        needed = 0.0 if self.is_starting or self._replica.roster.is_leader else self._return_after
         if user.has_calls_in_flight:
             needed += FINISH_CALLS_WITHIN
         return passed_s >= needed * self._election_s
 
     def _switch(self, member: str, user: RouteUser) -> None:
         replica = self._replica
-        if member == replica.relayed_through:
+        if member == replica.availability.relayed_through:
             return
-        replica.relayed_through = member
-        log = _log.info if self.is_starting and replica.leader and not self._own.is_blocked else _log.warning
+        replica.availability.relayed_through = member
+        log = _log.info if self.is_starting and replica.roster.leader and not self._own.is_blocked else _log.warning
         if member:
             log(
                 "%s: this member %s; it forwards client requests to member %s",
-                replica.namespace,
+                replica.roster.namespace,
                 self._trouble(),
                 member,
             )
         elif self._own.passed_for_s() is None:
             log(
                 "%s: this member has stopped forwarding client requests, because no other member can serve them",
-                replica.namespace,
+                replica.roster.namespace,
             )
         else:
-            log("%s: this member has recovered and serves client requests itself again", replica.namespace)
+            log("%s: this member has recovered and serves client requests itself again", replica.roster.namespace)
         user.route_changed()
 
     def _trouble(self) -> str:
         replica = self._replica
-        if replica.missing_plugin is not None:
+        if replica.availability.missing_plugin is not None:
             return "lacks a plugin"
-        if replica.suspension is not None:
+        if replica.availability.suspension is not None:
             return "is suspended"
-        return "cannot reach the leader" if replica.leader is None else "is not up to date"
+        return "cannot reach the leader" if replica.roster.leader is None else "is not up to date"
 
     async def _search(self) -> str:
         """Probe the connected members, and return the first that can serve, or "" if none answers in time."""
@@ -253,7 +255,7 @@ class RelayRoute:
 
         with trio.move_on_after(SEARCH_FOR * self._election_s):
             async with trio.open_nursery() as tests:
-                for member in list(filter(self._replica.is_connected, self.others()))[:SEARCH_AT_ONCE]:
+                for member in list(filter(self._replica.roster.is_connected, self.others()))[:SEARCH_AT_ONCE]:
                     tests.start_soon(test, member)
         return found[0] if found else ""
 
@@ -288,8 +290,8 @@ class RelayRoute:
         A node that was removed from the cluster must not go on serving clients. This check is needed because the node
         itself may not have learned of its removal.
         """
-        is_listed = any(member.peer_id == self._replica.peer_id for member in welcome.members)
-        return is_listed and welcome.cluster_id == self._replica.cluster_id
+        is_listed = any(member.peer_id == self._replica.roster.peer_id for member in welcome.members)
+        return is_listed and welcome.cluster_id == self._replica.roster.cluster_id
 
     @asynccontextmanager
     async def _calls_to(self, member: str) -> AsyncIterator[MemberCalls]:

@@ -356,9 +356,8 @@ class Activation:
     def _reported(self, raised: Raised) -> BaseException:
         error = raised.release()
         if issubclass(type(error), (Refused, TooLarge)):
-            self._runner.diagnostics.on_plugin_error(
-                error
-            )  # ``attempt`` leaves these to a command's caller, but here there is none
+            # ``attempt`` leaves these to a command's caller, but here there is none.
+            self._runner.diagnostics.on_plugin_error(error)
         return error
 
 

@@ -28,8 +28,8 @@ async def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done(w
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(remove)
-        await world.wait_until(lambda: any(node.replica.is_leader for node in others))
-        (new,) = (node for node in others if node.replica.is_leader)
+        await world.wait_until(lambda: any(node.replica.roster.is_leader for node in others))
+        (new,) = (node for node in others if node.replica.roster.is_leader)
         async with world.client(has_choice=True, home=new) as client:
             await client.opened()
             await client.submit(Put("k", b"v"))

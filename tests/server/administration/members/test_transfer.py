@@ -41,7 +41,7 @@ def test_a_name_of_several_members_is_refused_with_their_short_ids(name: str) ->
 async def test_the_asked_node_knows_the_new_leader_when_the_transfer_returns(world: World, asked: int) -> None:
     nodes = await started(world)
     await nodes[asked].administration.call("transfer_leadership", {"to": f"...{nodes[1].peer_id}"})
-    assert nodes[asked].replica.leader.peer_id == nodes[1].peer_id
+    assert nodes[asked].replica.roster.leader.peer_id == nodes[1].peer_id
 
 
 @pytest.mark.parametrize("asked", [0, 2])
@@ -51,7 +51,7 @@ async def test_a_transfer_to_the_leader_itself_succeeds_without_an_election(worl
     nodes = await started(world)
     term = nodes[0].replica.raft.term
     await nodes[asked].administration.call("transfer_leadership", {"to": nodes[0].peer_id})
-    assert nodes[0].replica.is_leader and nodes[0].replica.raft.term == term
+    assert nodes[0].replica.roster.is_leader and nodes[0].replica.raft.term == term
 
 
 @pytest.mark.simulation(seed=1)
@@ -115,5 +115,5 @@ async def test_four_of_five_voters_leave_at_once_without_passing_leadership_back
     async with trio.open_nursery() as tasks:
         for node in leaving:
             tasks.start_soon(leave, world, node)
-    assert last.replica.raft.membership.voters == {last.replica.me}
+    assert last.replica.raft.membership.voters == {last.replica.roster.me}
     assert last.replica.raft.term - term <= len(leaving)

@@ -71,7 +71,8 @@ def checking_cluster_time() -> Iterator[None]:
         proposer._raft.propose = note
 
     def check_and_apply(applying: Any, entries: Sequence[Entry]) -> None:
-        timeline = timelines[applying._listener.namespace, applying._listener.cluster_id]
+        roster = applying._on_entry.__self__.roster
+        timeline = timelines[roster.namespace, roster.cluster_id]
         for entry in entries:
             if entry.index > timeline.index and entry.kind is EntryKind.BATCH:
                 timeline.add(entry.index, *proposed[entry.index, entry.term, entry.data])

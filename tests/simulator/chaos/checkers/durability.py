@@ -78,11 +78,11 @@ class Durability:
     """Checks one replica, from the moment at which it has been opened."""
 
     def __init__(self, replica: Replica, cluster: Replication) -> None:
-        log: Any = replica.log_store
+        log: Any = replica.log.store
         self._log, self._raft, self._cluster = log, replica.raft, cluster
-        records, key = _records(log._files), (replica.namespace, replica.cluster_id, replica.me)
+        records, key = _records(log._files), (replica.roster.namespace, replica.roster.cluster_id, replica.roster.me)
         if key not in records or (records[key].is_damaged and replica.trust.is_tail_suspect):
-            records[key] = Stored(replica.me, log._directory)
+            records[key] = Stored(replica.roster.me, log._directory)
         self._stored = records[key]
         self._rehearsed: object = None  # the term, the vote and the segment at the last rehearsal
         # A write that the crash interrupted may have survived.

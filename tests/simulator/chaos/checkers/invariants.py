@@ -52,8 +52,8 @@ def attach_checkers(replica: Any) -> None:
     if not isinstance(replica.clock, SimulatedClock):
         return
     _CLUSTERS.set(_CLUSTERS.get(defaultdict(_Cluster)))
-    cluster, machine = _CLUSTERS.get()[replica.namespace, replica.cluster_id], replica.machine
-    durability, reader = Durability(replica, cluster.replication), SnapshotReader(machine, replica.trials)
+    cluster, machine = _CLUSTERS.get()[replica.roster.namespace, replica.roster.cluster_id], replica.machine
+    durability, reader = Durability(replica, cluster.replication), SnapshotReader(machine, replica.maintenance.trials)
 
     def applied(result: Any, *arguments: object) -> None:
         reader.go_on()
@@ -67,12 +67,12 @@ def attach_checkers(replica: Any) -> None:
             reader.begin_if_due()
 
     replica.raft.durability_checker = durability
-    _after(replica.log_store, "append", lambda _, *written: durability.appended(*written))
-    _after(replica.log_store, "reset_at", lambda _, *written: durability.reset(*written))
-    _after(replica.log_store, "compact_prefix", lambda *_: durability.rehearse_power_cut())
-    _after(replica, "_send", lambda _, messages: durability.sent(messages))
+    _after(replica.log.store, "append", lambda _, *written: durability.appended(*written))
+    _after(replica.log.store, "reset_at", lambda _, *written: durability.reset(*written))
+    _after(replica.log.store, "compact_prefix", lambda *_: durability.rehearse_power_cut())
+    _after(replica.output._outbox, "send", lambda _, messages: durability.sent(messages))
     _after(machine, "apply", applied)
-    _after(replica, "_change_role", lambda *_: check_stopped(replica))
+    _after(replica.roster, "note_leader", lambda *_: check_stopped(replica))  # after each change of role
     _after(replica.applying, "stop", lambda *_: check_stopped(replica))
     for event in ("apply_membership", "tick"):
         _after(replica.raft, event, lambda *_: check_pending_reads(replica.raft))

@@ -10,5 +10,7 @@ from tauraft.server.replica import Replica
 
 
 def check_stopped(replica: Replica) -> None:
-    if replica.missing_plugin is not None and not isinstance(state := replica.raft._state, Follower):
-        raise AssertionError(f"a stopped replica must only follow, but {replica.peer_id} is a {type(state).__name__}")
+    if replica.availability.missing_plugin is not None and not isinstance(state := replica.raft._state, Follower):
+        raise AssertionError(
+            f"a stopped replica must only follow, but {replica.roster.peer_id} is a {type(state).__name__}"
+        )

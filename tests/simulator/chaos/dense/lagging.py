@@ -48,7 +48,7 @@ async def _read_after_a_move(
         hold = await client.cluster.lock("moved").acquire()
         await trio.sleep(1)
     with scene.cut_off(follower.peer_id):
-        await scene.world.wait_until(lambda: follower.replica is not None and follower.replica.leader is None)
+        await scene.world.wait_until(lambda: follower.replica is not None and follower.replica.roster.leader is None)
         await writer.cluster.kv.put("seen", b"")
         seen = await client.cluster.kv.get("seen")
         async with _on(follower, client):

@@ -77,7 +77,11 @@ def _has_small_pieces(seed: int) -> bool:
 def _forbid_trouble(call: Call) -> None:
     replica, trouble = call.arguments
     if trouble & FORBIDDEN:
-        fail_the_story(AssertionError(f"{replica.peer_id} has stopped serving: {replica.missing_plugin or trouble}"))
+        fail_the_story(
+            AssertionError(
+                f"{replica.roster.peer_id} has stopped serving: {replica.availability.missing_plugin or trouble}"
+            )
+        )
 
 
 class _Run:

@@ -80,7 +80,7 @@ async def terminate_a_removed_pod(stage: Stage) -> None:
         assert replica is not None
         await orchestrator._at_leader(stage.world.namespace, _changing(StepKind.REMOVE, pod))
         with trio.fail_after(30):
-            while not replica.is_removed:
+            while not replica.roster.is_removed:
                 await trio.sleep(0.0005)  # the pod can join again between two polls of ``wait_until``
         stage.isolate(pod.peer_id)  # otherwise it would join again
         await orchestrator._terminate([pod])

@@ -120,7 +120,7 @@ def _small_snapshots() -> AbstractContextManager[object]:
 
 
 def _has_stopped(node: SimulatedNode) -> bool:
-    return node.replica is not None and node.replica.missing_plugin is not None
+    return node.replica is not None and node.replica.availability.missing_plugin is not None
 
 
 async def _check_that_it_only_votes(stage: Stage, stopped: SimulatedNode) -> None:
@@ -130,8 +130,8 @@ async def _check_that_it_only_votes(stage: Stage, stopped: SimulatedNode) -> Non
     leader = stage.leader
     assert leader.replica is not None
     assert stopped.replica is not None
-    leader.replica.raft.transfer(stopped.replica.me)
-    leader.replica.wake()
+    leader.replica.raft.transfer(stopped.replica.roster.me)
+    leader.replica.intake.wake()
     await trio.sleep(0.5)  # nothing is appended during a transfer, so the other follower gets the whole log too
     await leader.kill()
     async with stage.client(host=await stage.world.wait_for_leader()) as client:

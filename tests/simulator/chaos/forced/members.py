@@ -6,7 +6,7 @@ import trio
 
 from tauraft.core import EntryKind, MembershipChange, Raft, Step, StepKind
 from tauraft.server.replica import Replica
-from tauraft.server.replica.reads import confirm_read
+from tauraft.server.replica.intake import confirm_read
 from tauraft.simulator.world import SimulatedNode
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import _changing
@@ -62,12 +62,13 @@ async def restart_the_founder_without_plugins(stage: Stage) -> None:
     """Check that a founder still counts towards the quorum, although it is alone in its snapshot (SAFETY 27)."""
     founder, spare, survivor = stage.world.nodes
     assert founder.replica is not None
-    assert founder.replica._log.snapshot.membership.voters == {founder.replica.me}
+    assert founder.replica.log.snapshot.membership.voters == {founder.replica.roster.me}
     await founder.kill()
     usual, founder.plugins = founder.plugins, ()
     founder.start()
     await stage.reached()
-    founder.replica.introduce([spare.peer_id, survivor.peer_id])  # as its node does after asking a member
+    # As its node does after asking a member.
+    founder.replica.inbox.member_filter.introduce([spare.peer_id, survivor.peer_id])
     await stage.elect(survivor)
     await spare.kill()
     async with stage.client(host=survivor) as client:
@@ -125,7 +126,7 @@ async def vote_for_the_second_candidate(stage: Stage) -> None:
         for node in (behind, ahead):
             assert node.replica is not None
             node.replica.raft.start_campaign(is_transfer=True)  # this skips the pre-vote, which only one would win
-            node.replica.wake()
+            node.replica.intake.wake()
         await stage.reached()
     stage.world.calm_links()
 
@@ -164,7 +165,7 @@ async def damage_the_record_of_a_vote(stage: Stage) -> None:
     stage.isolate(old.peer_id)
     world.network.link(new.peer_id, voter.peer_id).delay_s = 0.15, 0.15
     _raft(new).start_campaign(is_transfer=True)
-    _replica(new).wake()
+    _replica(new).intake.wake()
     await world.wait_until(lambda: _raft(new).is_leader)
     await voter.kill()
     damage_last_record(voter.disk)
@@ -187,11 +188,11 @@ async def demote_the_other_voter_during_a_read(stage: Stage) -> None:
     """Make the leader the only voter while an entry and a read wait for the other one. ``checkers.reads`` judges that."""
     await trio.sleep(1)
     leader, (other,) = _replica(stage.leader), stage.followers
-    stage.world.network.link(leader.peer_id, other.peer_id).delay_s = 0.1, 0.1
-    leader.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, _raft(other).me),)))
+    stage.world.network.link(leader.roster.peer_id, other.peer_id).delay_s = 0.1, 0.1
+    leader.intake.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, _raft(other).me),)))
     await trio.sleep(0.05)
     leader.raft.propose(b"", EntryKind.NOOP)
-    await confirm_read(leader)
+    await confirm_read(leader.intake)
     stage.world.calm_links()
 
 

@@ -30,7 +30,9 @@ async def _roll_back(stage: Stage) -> None:
         await stage.world.wait_until(lambda: not stage.machine.state.paused and NAME not in stage.machine.system.trials)
         assert not hold.lost.is_set(), "a rollback has cost another plugin's lock"
     for node in stage.world.nodes:
-        assert node.replica is not None and node.replica.missing_plugin is None, f"{node.peer_id} has stopped"
+        assert node.replica is not None and node.replica.availability.missing_plugin is None, (
+            f"{node.peer_id} has stopped"
+        )
         ledger: Any = node.replica.machine.state.fsms[NAME]
         assert [ledger.sums.get(f"extra-{number}") for number in range(EXTRA_ACCOUNTS)] == [1] * EXTRA_ACCOUNTS
 

@@ -42,8 +42,8 @@ async def _send_snapshot(stage: Stage, follower: SimulatedNode, short: Simulated
     async with _without_descriptors(stage, short):
         stage.world.network.heal()
     assert behind.raft.last_index < leader.raft.log.first_index, "the shortage has not delayed the snapshot"
-    wanted = leader.applied_index
-    await stage.world.wait_until(lambda: behind.applied_index >= wanted)
+    wanted = leader.machine.applied_index
+    await stage.world.wait_until(lambda: behind.machine.applied_index >= wanted)
 
 
 @forces("snapshot installed from the leader")

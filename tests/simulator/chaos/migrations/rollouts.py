@@ -73,8 +73,10 @@ class Rollouts:
     def observe(self) -> None:
         """Check that no member misses a class that was reported as unneeded (SAFETY 62)."""
         for node in self._world.nodes if self._has_removed else ():
-            if node.replica is not None and NAME in str(node.replica.missing_plugin):
-                raise AssertionError(f"{node.peer_id} needs a removed class: {node.replica.missing_plugin}")
+            if node.replica is not None and NAME in str(node.replica.availability.missing_plugin):
+                raise AssertionError(
+                    f"{node.peer_id} needs a removed class: {node.replica.availability.missing_plugin}"
+                )
 
     def _machines(self) -> list[Machine]:
         return [node.replica.machine for node in self._world.nodes if node.replica is not None]

@@ -191,7 +191,7 @@ class _Run:
         await self._world.wait_until(lambda: all(one.replica for one in nodes), PEACE_S)
         index = 1 + max(one.replica.raft.last_index for one in nodes if one.replica)
         await self._world.wait_until(
-            lambda: all(one.replica and one.replica.log_store.first_index > index for one in nodes), 4 * PEACE_S
+            lambda: all(one.replica and one.replica.log.store.first_index > index for one in nodes), 4 * PEACE_S
         )
 
     async def _tear_files(self) -> None:

@@ -156,9 +156,10 @@ def recording() -> Iterator[list[Log]]:
 
     def record(applying: Any, entries: Sequence[Entry]) -> None:
         machine: Machine = applying._machine
-        cluster = applying._listener.namespace, applying._listener.cluster_id
+        replica = applying._on_entry.__self__
+        cluster = replica.roster.namespace, replica.roster.cluster_id
         committed.setdefault(cluster, {}).update((entry.index, entry) for entry in entries)
-        if not entries or applying._listener.condition.is_in_doubt or applying.missing_plugin is not None:
+        if not entries or replica.availability.condition.is_in_doubt or applying.missing_plugin is not None:
             apply(applying, entries)
             return
         release = Release.of(machine.registry)
