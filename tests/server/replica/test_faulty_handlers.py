@@ -20,7 +20,7 @@ from tauraft.fsm.tables import PROGRESS_ROWS
 from tauraft.limits import SECOND_NS
 from tauraft.node.plugins import watchdog
 from tauraft.node.plugins.deaths import HandlerDeaths
-from tauraft.protocol.system import Close, Open, Resume, Suspend, Transaction
+from tauraft.protocol.system import Close, Open, Resume, RetryTimers, Suspend, Transaction
 from tauraft.server.replica.proposing.pacing import FEWEST_AT_ONCE
 from tauraft.server.state_machine import AT_ONCE, AWAITED, HandlerMonitor, Item, load_plugins
 from tauraft.server.state_machine.firing import Firing
@@ -311,7 +311,11 @@ def test_a_plugin_that_hangs_twice_is_suspended_and_keeps_its_remaining_timers(r
     WORK.clear()
     rig.leader.propose_system(Resume(NAME))
     rig.cluster.tick(10)
-    assert rig.sacks == ["stones"] * 3  # the timer that was stopped is kept too (SAFETY 125)
+    # The timer that was stopped is kept too. With the same code, it fires only on request (SAFETY 125).
+    assert rig.sacks == ["stones"] * 2 and len(list(rig.leader.machine.kept_timers.failed())) == 1
+    rig.leader.propose_system(RetryTimers(NAME))
+    rig.cluster.tick(10)
+    assert rig.sacks == ["stones"] * 3
 
 
 @pytest.mark.usefixtures("short_limits")
