@@ -70,8 +70,8 @@ class ClusterDetector:
         self.told: Dissolved | None = None
         self.was_told = trio.Event()
         self._roster, self._availability, self._intake = roster, availability, intake
-        self._inbox = inbox
-        self._formation, self._discoverers = formation, discoverers
+        self._raft, self._clock = roster.raft, roster.clock
+        self._inbox, self._formation, self._discoverers = inbox, formation, discoverers
         self._transport, self._random = transport, random
         self._before = frozenset(one.cluster_id for one in before)
         self._others: dict[str, tuple[str, ...]] = {}  # the addresses of other clusters' members, by peer id
@@ -91,14 +91,14 @@ class ClusterDetector:
             with trio.move_on_after(FIRST_SEARCH_S):
                 await confirm_read(self._intake)  # of two clusters that start together, the later one finds a leader
                 await self.look_around()
-            self._yielding.note_search(self._roster.clock.monotonic_ns())
+            self._yielding.note_search(self._clock.monotonic_ns())
         pause_s = FIRST_PAUSE_S
         while True:
             with trio.move_on_after(pause_s * self._random.uniform(0.75, 1.25)):
                 await self._news.wait()
                 pause_s = FIRST_PAUSE_S
             self._news = trio.Event()
-            began_ns = self._roster.clock.monotonic_ns()
+            began_ns = self._clock.monotonic_ns()
             await self.look_around()
             self._yielding.note_search(began_ns)
             is_watchful = self._yielding.is_watchful or bool(self._awaited_rivals())
@@ -106,7 +106,7 @@ class ClusterDetector:
 
     def await_successor(self, cluster_id: bytes) -> None:
         """Leave this cluster for ``cluster_id`` on meeting it, provided that this one has had no leader since this call."""
-        if self._roster.raft.leader is None:
+        if self._raft.leader is None:
             self._successors[cluster_id] = self._roster.leader_changes
             self._news.set()
 
@@ -152,9 +152,9 @@ class ClusterDetector:
                     nameless += found.addresses
         ours = {self._roster.peer_id}
         for peer_id, sent_ns in self._senders_ns.items():
-            if self._roster.clock.monotonic_ns() - sent_ns < SENDER_KEPT_NS and peer_id not in self._members():
+            if self._clock.monotonic_ns() - sent_ns < SENDER_KEPT_NS and peer_id not in self._members():
                 peers.setdefault(peer_id, self._transport.known_addresses(peer_id))
-        if self._roster.raft.leader is not None:
+        if self._raft.leader is not None:
             if asks_members:
                 peers = {peer_id: self._roster.addresses_of(peer_id) for peer_id in self._members()} | peers
             else:
@@ -181,16 +181,16 @@ class ClusterDetector:
         return self._roster.rivals.known() if self._availability.gate.reason else []
 
     def _members(self) -> set[str]:
-        return {member.peer_id for member in self._roster.raft.membership.all_members()}
+        return {member.peer_id for member in self._raft.membership.all_members()}
 
     def _heard_unknown_member(self, peer_id: str) -> None:
         if self._yielding.is_derived:
-            now_ns, before_ns = self._roster.clock.monotonic_ns(), self._senders_ns.get(peer_id)
+            now_ns, before_ns = self._clock.monotonic_ns(), self._senders_ns.get(peer_id)
             self._senders_ns[peer_id] = now_ns
             if before_ns is None or now_ns - before_ns >= SENDER_KEPT_NS:
                 self._news.set()
         if (
-            self._roster.raft.leader is None
+            self._raft.leader is None
             and peer_id not in self._unknown_members
             and len(self._unknown_members) < MOST_OTHERS
         ):
@@ -205,10 +205,7 @@ class ClusterDetector:
         The claim need not be verified. The transport drops Raft messages from any peer without a member key, even if
         the peer is on the list (SAFETY 43).
         """
-        if self._roster.raft.leader is None and (report.cluster_id, report.state) == (
-            self._roster.cluster_id,
-            State.MEMBER,
-        ):
+        if self._raft.leader is None and (report.cluster_id, report.state) == (self._roster.cluster_id, State.MEMBER):
             self.unknown_members[report.peer_id] = report.addresses
             if report.leader is not None:
                 self.unknown_members[report.leader.peer_id] = report.leader.addresses

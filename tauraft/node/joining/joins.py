@@ -56,6 +56,7 @@ class Joins:
         records: Records,
     ) -> None:
         self._roster, self._availability, self._intake = roster, availability, intake
+        self._machine = roster.machine
         self._administration, self._records = administration, records
         self._genesis, self._transport, self._node = genesis, transport, node
 
@@ -66,8 +67,8 @@ class Joins:
     async def is_pristine(self) -> bool | None:
         with trio.move_on_after(CONFIRM_S):
             await confirm_read(self._intake)
-            if self._roster.machine.state.ending is None and self._availability.missing_plugin is None:
-                return self._roster.machine.state.is_pristine
+            if self._machine.state.ending is None and self._availability.missing_plugin is None:
+                return self._machine.state.is_pristine
         return None
 
     async def join(self, request: JoinRequest) -> JoinAccepted | JoinRefused | NotLeader:
@@ -85,7 +86,7 @@ class Joins:
         except TauraftError as error:
             _log.info("%s could not be added to the cluster yet, and will retry: %s", request.peer_id, error)
             return NotLeader(None)
-        membership = self._roster.machine.membership
+        membership = self._machine.membership
         members = tuple(
             MemberAddresses(
                 one.peer_id, one.incarnation, self._roster.addresses_of(one.peer_id), one in membership.voters
@@ -95,7 +96,7 @@ class Joins:
         keys = tuple(key.secret for key in self._node.keys) if request.token else ()
         # A recovered member may be replaced before it could claim the backup folder (SAFETY 85).
         predecessors = (
-            self._records.load_predecessors() if self._roster.machine.state.level >= levels.NAMES_PREDECESSORS else ()
+            self._records.load_predecessors() if self._machine.state.level >= levels.NAMES_PREDECESSORS else ()
         )
         return JoinAccepted(self._genesis, members, keys, predecessors)
 

@@ -35,6 +35,7 @@ class Rejoiner:
         shutdown: ShutdownSequence,
     ) -> None:
         self._roster, self._intake, self._inbox = roster, intake, inbox
+        self._raft = roster.raft
         self._node, self._formation = node, formation
         self._detector, self._discoverers, self._shutdown = detector, discoverers, shutdown
 
@@ -65,12 +66,12 @@ class Rejoiner:
                 await self._roster.has_heard_leader.wait()
                 await confirm_read(self._intake)
                 applied = trio.Event()
-                self._intake.when_applied(self._roster.raft.last_index, applied.set)
+                self._intake.when_applied(self._raft.last_index, applied.set)
                 await applied.wait()
-                if self._roster.me in self._roster.raft.membership.all_members():
+                if self._roster.me in self._raft.membership.all_members():
                     return
                 await trio.sleep_forever()
-            had_leader = self._roster.raft.leader is not None
+            had_leader = self._raft.leader is not None
             if await self._ask_to_join() and had_leader:
                 return  # the leader has confirmed the membership, although this replica is still behind
             pause_s = min(pause_s * 1.5, 10.0)
@@ -81,10 +82,10 @@ class Rejoiner:
         The member keeps its data. It cannot be sure that it was removed, and the cluster may need its vote.
         """
         while True:
-            while self._roster.raft.leader is not None:
+            while self._raft.leader is not None:
                 await self._roster.leader_lost.wait()
             await trio.sleep(REJOIN_ELECTIONS * self._roster.timing.election_s)
-            if self._roster.raft.leader is None and not self._shutdown.has_left and not self._shutdown.is_leaving:
+            if self._raft.leader is None and not self._shutdown.has_left and not self._shutdown.is_leaving:
                 await self._ask_to_join()
 
     async def _ask_to_join(self) -> bool:

@@ -27,6 +27,7 @@ class Yielding:
 
     def __init__(self, roster: Roster, availability: Availability, intake: Intake) -> None:
         self._roster, self._availability, self._intake = roster, availability, intake
+        self._machine, self._clock = roster.machine, roster.clock
         self.is_derived = is_derived(roster.cluster_id)
         self._answered_ns: dict[bytes, int] = {}  # when each rival to which this member has yielded last answered
         self._answering: set[bytes] = set()
@@ -49,11 +50,11 @@ class Yielding:
         """Yield to a cluster with data that has just shown that it has a leader, if the rule requires that."""
         if not self._must_yield(rival):
             return
-        self._answered_ns[rival] = self._roster.clock.monotonic_ns()
+        self._answered_ns[rival] = self._clock.monotonic_ns()
         self._answering.add(rival)
         self._availability.gate.add(self._why_yielding)
-        if self._roster.machine.state.level >= levels.PROLONGS_HOLD_OFF:
-            self._hold_off_ns = max(self._hold_off_ns, self._roster.machine.hold_off.needed_ns())
+        if self._machine.state.level >= levels.PROLONGS_HOLD_OFF:
+            self._hold_off_ns = max(self._hold_off_ns, self._machine.hold_off.needed_ns())
             with suppress(TauraftError):  # there is no leader now, and the next answer proposes it again
                 self._intake.propose_system(ProlongHoldOff(self._hold_off_ns))
 
@@ -69,28 +70,25 @@ class Yielding:
     def _must_yield(self, rival: bytes) -> bool:
         if self._is_first_search:
             return True
-        if (
-            rival in self._answered_ns
-            and self._roster.clock.monotonic_ns() - self._answered_ns[rival] < SETTLED_AFTER_NS
-        ):
+        if rival in self._answered_ns and self._clock.monotonic_ns() - self._answered_ns[rival] < SETTLED_AFTER_NS:
             return True
         if self._is_young and is_older_relative(rival, self._roster.cluster_id):
             return True
         # A member that still replays its log may see a hold-off that ended long ago.
         return (
             self._roster.is_leader
-            and self._roster.machine.applied_term == self._roster.raft.term
+            and self._machine.applied_term == self._roster.raft.term
             and self._is_in_first_hold_off
         )
 
     @property
     def _is_young(self) -> bool:
-        return self._roster.clock.wall_ns() - began_ns(self._roster.cluster_id) < SETTLED_AFTER_NS
+        return self._clock.wall_ns() - began_ns(self._roster.cluster_id) < SETTLED_AFTER_NS
 
     @property
     def _is_in_first_hold_off(self) -> bool:
         """Whether the cluster has yet to grant a hold. The hold-off of a cluster that `tauraft heal` has kept does not count."""
-        machine = self._roster.machine
+        machine = self._machine
         decision = machine.system.decisions.get(0)
         is_kept = decision is not None and decision.cluster_id == self._roster.cluster_id
         return self.is_derived and machine.hold_off.ends_ns is not None and not is_kept
@@ -98,7 +96,7 @@ class Yielding:
     def _why_searching(self) -> str:
         # The pause could end sessions, so it is limited to a cluster that has granted nothing yet, or has no sessions.
         # Below level 8, no prolonged hold-off shows that the cluster was yielding before it restarted.
-        machine = self._roster.machine
+        machine = self._machine
         may_have_yielded = machine.state.level < levels.PROLONGS_HOLD_OFF and self._is_young and not machine.sessions
         if not (self._is_first_search or self._is_in_first_hold_off or may_have_yielded):
             return ""

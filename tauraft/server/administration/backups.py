@@ -69,6 +69,7 @@ class Backups:
         services: NodeServices,
     ) -> None:
         self._roster, self._availability, self._intake = roster, availability, intake
+        self._machine, self._clock = roster.machine, roster.clock
         self._log, self._compaction = log, compaction
         self._run, self._services = snapshots.run_in_worker, services
         self._open: dict[bytes, _OpenBackup] = {}  # by snapshot id
@@ -87,7 +88,7 @@ class Backups:
                 with suppress(SnapshotNotFound):  # the client asks again
                     snapshot = await self._compaction.take_in_memory()
                     self._open.setdefault(
-                        snapshot.meta.id, _OpenBackup(self.source(snapshot), self._roster.clock.monotonic_ns())
+                        snapshot.meta.id, _OpenBackup(self.source(snapshot), self._clock.monotonic_ns())
                     )
 
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -119,7 +120,7 @@ class Backups:
         return (
             self._availability.is_disk_full
             and raft.membership.voters | raft.membership.outgoing == {self._roster.me}
-            and self._roster.machine.applied_index >= max(raft.commit, self._log.store.last_index)
+            and self._machine.applied_index >= max(raft.commit, self._log.store.last_index)
         )
 
     def _in_memory(self) -> bytes | None:
@@ -133,7 +134,7 @@ class Backups:
         except SnapshotNotFound:
             if (
                 self._compaction.lacks_space
-                and self._roster.machine.applied_index >= index
+                and self._machine.applied_index >= index
                 and not self._availability.condition.is_in_doubt
             ):
                 self._is_wanted_in_memory = True
@@ -150,7 +151,7 @@ class Backups:
                 f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
             )
         else:
-            self._open[identifier] = _OpenBackup(self.source(reader), self._roster.clock.monotonic_ns())
+            self._open[identifier] = _OpenBackup(self.source(reader), self._clock.monotonic_ns())
             self._has_work.set()
         return identifier
 
@@ -179,7 +180,7 @@ class Backups:
 
     def _index_in(self, arguments: dict[str, Any]) -> int:
         """Return the log index that a snapshot must include, which is by default that of the last applied entry."""
-        index = arguments.get("index", self._roster.machine.applied_index)
+        index = arguments.get("index", self._machine.applied_index)
         if type(index) is not int:
             raise InvalidArgument(
                 f"the log index of a snapshot or backup must be an int, got {type(index).__name__}", option="index"
@@ -217,9 +218,7 @@ class Backups:
         """Write a backup of this dissolved cluster's final state to ``path``. Raises ``OSError`` or ``StorageError``."""
         while True:
             try:
-                source = self.source(
-                    await self._compaction.snapshot_from(self._roster.machine.applied_index, ASK_AGAIN_S)
-                )
+                source = self.source(await self._compaction.snapshot_from(self._machine.applied_index, ASK_AGAIN_S))
                 break
             except SnapshotNotFound:
                 pass  # the snapshot is still being written
@@ -236,7 +235,7 @@ class Backups:
                 "the backup is incomplete, because this node no longer has the snapshot that was being copied; start "
                 "the backup again",
             )
-        found.used_ns, found.is_finished = self._roster.clock.monotonic_ns(), False
+        found.used_ns, found.is_finished = self._clock.monotonic_ns(), False
         return found
 
     def source(self, reader: SnapshotReader | MemorySnapshot, **more: str) -> BackupSource:
@@ -259,7 +258,7 @@ class Backups:
         }
 
     def _close_idle(self) -> None:
-        now = self._roster.clock.monotonic_ns()
+        now = self._clock.monotonic_ns()
         for identifier, backup in list(self._open.items()):
             if now - backup.used_ns > IDLE_NS:
                 self._close(identifier)

@@ -54,6 +54,7 @@ AHEAD_OF_THE_CLOCK: Final = (
 class Healing:
     def __init__(self, roster: Roster, intake: Intake, leading: Leading, services: NodeServices) -> None:
         self._roster, self._intake, self._leading = roster, intake, leading
+        self._machine = roster.machine
         self._services = services
 
     async def heal(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -95,7 +96,7 @@ class Healing:
                 dissolved += result["dissolved"]
                 warnings += result.get("warnings", ())
                 self._roster.rivals.forget(rival.cluster_id)
-            if dissolved and hold_off_ns and self._roster.machine.state.level >= levels.PROLONGS_HOLD_OFF:
+            if dissolved and hold_off_ns and self._machine.state.level >= levels.PROLONGS_HOLD_OFF:
                 await self._hold_off(hold_off_ns)  # a discarded cluster of 0.11.0 does not ask for it
             if hold_off_ns is not None and not (dissolved or contacts):
                 await self._shorten_hold_off(hold_off_ns)
@@ -133,21 +134,19 @@ class Healing:
                 f"{self._roster.cluster_id.hex()}; nothing was done",
             )
         number = max(number, self._newest_number() + 1)
-        raises_ids = self._roster.machine.state.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
+        raises_ids = self._machine.state.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
         await self._decide(Keep(number, self._roster.cluster_id, floor, raises_ids))
-        if hold_off_ns and self._roster.machine.state.level >= levels.PROLONGS_HOLD_OFF:
+        if hold_off_ns and self._machine.state.level >= levels.PROLONGS_HOLD_OFF:
             await self._hold_off(hold_off_ns)
         return {"number": number, "raised_ids": raises_ids, "hold_off_s": self._hold_off_left_s()}
 
     async def _hold_off(self, duration_ns: int) -> None:
         # The caller has just committed an entry, so this time is recent.
-        until_ns = self._roster.machine.state.now_ns + duration_ns
-        await self._commit(
-            ProlongHoldOff(duration_ns), lambda: (self._roster.machine.hold_off.ends_ns or 0) >= until_ns
-        )
+        until_ns = self._machine.state.now_ns + duration_ns
+        await self._commit(ProlongHoldOff(duration_ns), lambda: (self._machine.hold_off.ends_ns or 0) >= until_ns)
 
     async def _shorten_hold_off(self, duration_ns: int) -> None:
-        machine = self._roster.machine
+        machine = self._machine
 
         def is_done() -> bool:
             return (machine.hold_off.ends_ns or 0) <= machine.state.now_ns + duration_ns
@@ -157,7 +156,7 @@ class Healing:
         await self._commit(ShortenHoldOff(duration_ns), is_done)
 
     def _hold_off_left_s(self) -> int:
-        left_ns = (self._roster.machine.hold_off.ends_ns or 0) - self._leading.now_of_reads_ns(0)
+        left_ns = (self._machine.hold_off.ends_ns or 0) - self._leading.now_of_reads_ns(0)
         return max(0, math.ceil(left_ns / SECOND_NS))
 
     def _meant(self, said: Any, rivals: Sequence[Rival], *, is_passed_on: bool) -> bytes:
@@ -214,7 +213,7 @@ class Healing:
 
         Return the seconds that are left of the kept cluster's hold-off, and warnings for the operator.
         """
-        machine = self._roster.machine
+        machine = self._machine
         floor = choose_floor(machine.state.revision, self._roster.clock.wall_ns(), machine.state.wall_ns)
         # Sessions that hold nothing count too, because they can take a hold until this cluster has dissolved.
         needed_ns = max((session.ttl_ns + DISSOLVING_NS for session in machine.sessions), default=0)
@@ -236,11 +235,11 @@ class Healing:
         return left_s, warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
 
     def _newest_number(self) -> int:
-        newest = self._roster.machine.system.decisions.get(0)
+        newest = self._machine.system.decisions.get(0)
         return 0 if newest is None else newest.number
 
     async def _decide(self, command: Keep) -> None:
-        decisions = self._roster.machine.system.decisions
+        decisions = self._machine.system.decisions
         wanted = command.number, command.cluster_id
 
         def newest() -> tuple[int, bytes]:
@@ -258,7 +257,7 @@ class Healing:
     async def _commit(self, command: Message[Any], is_done: Callable[[], bool]) -> None:
         with trio.move_on_after(COMMIT_TIMEOUT_S):
             while not is_done():
-                if self._roster.machine.state.ending is not None:
+                if self._machine.state.ending is not None:
                     raise Refused("dissolved", "this cluster is dissolved already; nothing was done")
                 self._intake.propose_system(command)
                 await wait_until(self._intake, is_done, PROPOSE_AGAIN_S)  # a leader change can lose the proposal

@@ -1,6 +1,6 @@
 """Lets a healthy replica serve no clients for a while, because another cluster might grant the same locks (SAFETY 109).
 
-Whoever knows such a reason adds a check to ``Replica.gate``. The gate is *closed* while any check returns a reason. Then
+Whoever knows such a reason adds a check to ``Availability.gate``. The gate is *closed* while any check returns a reason. Then
 no session is opened or renewed, and commands and linearizable reads wait as they do without a leader. Raft, joins, stale
 reads and operator requests such as `tauraft heal` keep working. The reason appears in errors, the log, the status, the
 doctor's report and the readiness metric.

@@ -77,6 +77,7 @@ class MembershipChanges:
         reservations: Reservations,
     ) -> None:
         self._roster, self._intake, self._leading = roster, intake, leading
+        self._raft, self._machine, self._timing = roster.raft, roster.machine, roster.timing
         self._health, self._maintenance = health, maintenance
         self._services, self._reservations = services, reservations
         # The members whose removal was requested. They are avoided as successors, because they would only have to
@@ -98,7 +99,7 @@ class MembershipChanges:
         another change is in progress or the last member is stopping, and ``Unavailable`` after the timeout.
         """
         await self._settle(timeout_s / 2)  # the change in progress may remove the same member
-        membership = self._roster.raft.membership
+        membership = self._raft.membership
         if member in membership.all_members() and (not is_voter or member in membership.voters):
             return
         older = [m for m in sorted(membership.all_members()) if m.peer_id == member.peer_id and m != member]
@@ -120,7 +121,7 @@ class MembershipChanges:
         """
         leadership = self._leading.last
         assert leadership is not None  # this replica is the leader
-        has_answered, timing = leadership.new_answer_from(member), self._roster.timing
+        has_answered, timing = leadership.new_answer_from(member), self._timing
         with trio.move_on_after(timing.election_s):
             while not has_answered():
                 await trio.sleep(timing.heartbeat_s)
@@ -135,10 +136,10 @@ class MembershipChanges:
 
         A new leader must first apply the entries of earlier terms, because any of them may be a membership change.
         """
-        raft = self._roster.raft
+        raft = self._raft
 
         def is_settled() -> bool:
-            is_new = self._roster.machine.applied_term < raft.term
+            is_new = self._machine.applied_term < raft.term
             return not raft.is_leader or not (is_new or raft.has_pending_change or raft.membership.is_joint)
 
         if not await wait_until(self._intake, is_settled, timeout_s):
@@ -155,7 +156,7 @@ class MembershipChanges:
         The error message begins with ``refusal``. The check is valid only at the moment when this returns, so propose
         the change without awaiting anything in between.
         """
-        raft = self._roster.raft
+        raft = self._raft
         in_progress = Objection("another membership change is in progress")
 
         def judge(standings: Standings) -> Objection | None:
@@ -190,15 +191,15 @@ class MembershipChanges:
             raise Refused(
                 "change-refused", f"{refused}; nothing changed, try again shortly", retry_after=0.5
             ) from refused
-        term = self._roster.raft.term
+        term = self._raft.term
         await wait_or_raise(
             self._intake,
-            lambda: self._roster.machine.applied_index >= index,
+            lambda: self._machine.applied_index >= index,
             timeout_s,
             "the membership change was proposed, and is not committed yet",
         )
         try:
-            found = self._roster.raft.log.term(index)
+            found = self._raft.log.term(index)
         except Compacted as gone:
             raise Unavailable(
                 "the leader changed during the membership change, which may have taken effect: check `tauraft members`"
@@ -224,7 +225,7 @@ class MembershipChanges:
                 "add_voter(peer_id, address). Or start it with `peers` or `discovery`, so that it joins by itself",
             )
         await self._settle(SETTLE_TIMEOUT_S)
-        if known in self._roster.raft.membership.voters:
+        if known in self._raft.membership.voters:
             return
         step = Step(StepKind.ADD_VOTER, known)
         if not arguments.get("force"):
@@ -258,7 +259,7 @@ class MembershipChanges:
             self._removals -= 1
 
     async def _remove(self, arguments: dict[str, Any]) -> Any:
-        self._leaving &= self._roster.raft.membership.all_members()
+        self._leaving &= self._raft.membership.all_members()
         if (named := member_named(self._roster, arguments["peer_id"])) is not None:
             self._leaving.add(named)
         await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove the same member
@@ -276,7 +277,7 @@ class MembershipChanges:
                 await self._change(change)  # this leader needs a successor first
         elif not arguments.get("force"):
             await self._refuse_if_unsafe(change.steps[0], f"{self._roster.name_of(member)} was not removed")
-        if member == me and self._services.forward is not None and self._roster.raft.membership.voters > {me}:
+        if member == me and self._services.forward is not None and self._raft.membership.voters > {me}:
             # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
             # therefore transfers leadership first, and the new leader removes it.
             successor = await self._step_down()
@@ -295,7 +296,7 @@ class MembershipChanges:
         The change is empty for the last member. As with ``_refuse_if_unsafe``, propose the change without awaiting
         anything in between.
         """
-        raft = self._roster.raft
+        raft = self._raft
         change = MembershipChange()
 
         def judge(standings: Standings) -> Objection | None:
@@ -309,7 +310,7 @@ class MembershipChanges:
             heirs = [one for one in sorted(membership.learners) if self._maintenance.membership.may_vote(one)]
             last_resorts = self._leaving.union(filter(self._maintenance.quota_keeper.is_too_small, heirs))
             # Just after a start, a healthy member may not be connected yet, so brief absences do not count.
-            dead = self._maintenance.absences.dead_for(int(self._roster.timing.election_s * SECOND_NS))
+            dead = self._maintenance.absences.dead_for(int(self._timing.election_s * SECOND_NS))
             change = plan_departure(membership, member, standings, heirs, last_resorts, dead)
             try:
                 return objection_to_change(membership, apply_change(membership, change), standings)
@@ -340,26 +341,24 @@ class MembershipChanges:
         If this leader failed before then, those voters would still need the vote of the removed member, which may
         already be switched off. Raises ``Unavailable`` after the timeout.
         """
-        term, said_at = self._roster.raft.term, 0
+        term, said_at = self._raft.term, 0
         with trio.move_on_after(KNOWN_TIMEOUT_S):
             while not said_at:
                 try:
                     # Append an empty entry. A member that has stored it also knows that the removal before it is
                     # committed.
-                    said_at, _ = self._roster.raft.propose(b"", EntryKind.NOOP)
+                    said_at, _ = self._raft.propose(b"", EntryKind.NOOP)
                     self._intake.wake()
                 except ProposalDropped:
                     # Leadership is being transferred. If the transfer succeeds, the next leader's first entry has the
                     # same effect. If it fails, this leader proposes the entry again.
                     if await wait_until(
                         self._intake,
-                        lambda: self._roster.machine.applied_term > term,
-                        self._roster.timing.election_s,
+                        lambda: self._machine.applied_term > term,
+                        self._timing.election_s,
                     ):
                         return
-        if said_at and await wait_until(
-            self._intake, lambda: self._roster.machine.applied_index >= said_at, KNOWN_TIMEOUT_S
-        ):
+        if said_at and await wait_until(self._intake, lambda: self._machine.applied_index >= said_at, KNOWN_TIMEOUT_S):
             return
         raise Unavailable(
             "keep the removed member running for now, because a majority of the remaining voters has not yet "
@@ -373,7 +372,7 @@ class MembershipChanges:
         leadership back and forth, and neither would remove the other. The wait is limited, because a removal may be
         impossible until this member has left.
         """
-        await poll_until(self._roster.timing, lambda: self._removals == 1, self._roster.timing.election_s)
+        await poll_until(self._timing, lambda: self._removals == 1, self._timing.election_s)
         try:
             return await transfer_leadership(
                 self._roster, self._intake, self._health, self._maintenance, None, avoid=self._leaving

@@ -24,14 +24,15 @@ class RemovalWatch:
 
     def __init__(self, roster: Roster, services: NodeServices) -> None:
         self._roster = roster
+        self._raft = roster.raft
         self._services = services
 
     async def run(self) -> None:
         while self._services.ask is not None:
-            while self._roster.raft.leader is not None:
+            while self._raft.leader is not None:
                 await self._roster.leader_lost.wait()
             leader_known, pause_s = self._roster.leader_known, self._roster.timing.election_s
-            while self._roster.raft.leader is None:
+            while self._raft.leader is None:
                 with trio.move_on_after(pause_s):
                     await leader_known.wait()
                     break
@@ -39,12 +40,8 @@ class RemovalWatch:
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     async def _ask_members(self) -> None:
-        for member in sorted(self._roster.raft.membership.all_members() - {self._roster.me}):
-            if (
-                self._roster.raft.leader is None
-                and not self._roster.is_removed
-                and self._roster.is_connected(member.peer_id)
-            ):
+        for member in sorted(self._raft.membership.all_members() - {self._roster.me}):
+            if self._raft.leader is None and not self._roster.is_removed and self._roster.is_connected(member.peer_id):
                 with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*NO_ANSWER):
                     await self._ask(member)
 

@@ -60,6 +60,7 @@ class RollCall:
         also: Collection[Member] = (),
     ) -> None:
         self._roster, self._intake, self._health = roster, intake, health
+        self._raft, self._timing = roster.raft, roster.timing
         self._services, self._reservations = services, reservations
         self._also = frozenset(also)
         self._term, self._is_leader = roster.raft.term, roster.is_leader
@@ -73,8 +74,8 @@ class RollCall:
         ``judge`` and the return, so the verdict is still valid when the caller gets it. Raises ``NotLeader`` if the
         leader changes meanwhile.
         """
-        raft = self._roster.raft
-        hopeless_at_s = trio.current_time() + self._roster.timing.election_s
+        raft = self._raft
+        hopeless_at_s = trio.current_time() + self._timing.election_s
 
         def is_decided() -> bool:
             if not self._is_same_term():
@@ -89,19 +90,19 @@ class RollCall:
             )
             return is_hopeless and trio.current_time() >= hopeless_at_s
 
-        deadline_s = trio.current_time() + max(TIMEOUT_S, 2 * self._roster.timing.election_s)
+        deadline_s = trio.current_time() + max(TIMEOUT_S, 2 * self._timing.election_s)
         # Other requests can run while the nursery exits, so the loop checks the verdict again afterwards.
         while not is_decided() and trio.current_time() < deadline_s:
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(self._call_all)
-                await poll_until(self._roster.timing, is_decided, max(0.0, deadline_s - trio.current_time()))
+                await poll_until(self._timing, is_decided, max(0.0, deadline_s - trio.current_time()))
                 tasks.cancel_scope.cancel()
         if not self._is_same_term() or raft.leader is None:
             raise NotLeader("the leader changed during the check of the members; nothing was changed, try again")
         return judge(self._standings())
 
     def _is_same_term(self) -> bool:
-        return (self._roster.raft.term, self._roster.is_leader) == (self._term, self._is_leader)
+        return (self._raft.term, self._roster.is_leader) == (self._term, self._is_leader)
 
     def _standings(self) -> Standings:
         return {
@@ -111,7 +112,7 @@ class RollCall:
                 is_confirmed=member in self._reserved_s,
                 reserved_s=self._reserved_s.get(member, 0),
                 cut_off_from=self._cut_off_from.get(member, frozenset()),
-                is_leader=member == self._roster.raft.leader,
+                is_leader=member == self._raft.leader,
             )
             for member, health in self._health.members().items()
         }
@@ -121,7 +122,7 @@ class RollCall:
         called: set[Member] = set()
         async with trio.open_nursery() as tasks:
             while True:  # a learner may be promoted meanwhile
-                membership = self._roster.raft.membership
+                membership = self._raft.membership
                 for member in sorted((membership.voters | membership.outgoing | self._also) - called):
                     called.add(member)
                     tasks.start_soon(self._call, member, index)
@@ -138,7 +139,7 @@ class RollCall:
             return self._roster.machine.applied_index
         while True:
             with suppress(ProposalDropped):  # leadership is being transferred
-                index, _ = self._roster.raft.propose(b"", EntryKind.NOOP)
+                index, _ = self._raft.propose(b"", EntryKind.NOOP)
                 self._intake.wake()
                 return index
             await trio.sleep(ASK_AGAIN_S)
@@ -152,9 +153,7 @@ class RollCall:
             self._confirm(member, own_answer(self._roster, self._reservations))
             return
         if self._is_leader:
-            await poll_until(
-                self._roster.timing, lambda: self._roster.raft.acknowledged().get(member, 0) >= index, float("inf")
-            )
+            await poll_until(self._timing, lambda: self._raft.acknowledged().get(member, 0) >= index, float("inf"))
         while True:
             with suppress(Refused, Unavailable, TransportError, MalformedFrame, TimeoutError):
                 if self._is_leader or (await self._ask(member, "status"))["applied_index"] >= index:

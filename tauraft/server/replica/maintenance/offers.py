@@ -88,23 +88,23 @@ class Offers:
 
         Dead learners count too, because a learner that could not run the level would stop serving its clients.
         """
-        members = self._raft.membership.all_members()
-        if self._is_new:
-            members -= {learner for learner in members - self.voters if self.row_of(learner) is None}
+        members = self._level_deciders()
         rows = self._announcements(members, may_skip_silent=has_waited and self._machine.state.level < LOWEST_LEVEL)
         return min((levels.newest_of(row.supported) for row in rows), default=levels.OLDEST)
 
     def members_below(self, level: int) -> list[Member]:
-        """Return the members that have never announced themselves, or whose last announcement is below ``level``.
-
-        This list is for messages to operators. Unlike ``agreed_level``, it includes the silent learners of a new cluster,
-        and accepts the announcement of an earlier incarnation.
-        """
+        """Return the members which count, and which have not announced ``level`` or a higher one."""
         return [
             member
-            for member in sorted(self._raft.membership.all_members())
-            if (row := self._system.replicas.get(member.peer_id)) is None or levels.newest_of(row.supported) < level
+            for member in sorted(self._level_deciders())
+            if (row := self.row_of(member)) is None or levels.newest_of(row.supported) < level
         ]
+
+    def _level_deciders(self) -> frozenset[Member]:
+        members = self._raft.membership.all_members()
+        if self._is_new:
+            members -= {learner for learner in members - self.voters if self.row_of(learner) is None}
+        return members
 
     def agreed(self, has_waited: bool) -> dict[str, list[tuple[int, bytes]]]:
         """Return the candidates of each plugin that all members which count have announced."""
