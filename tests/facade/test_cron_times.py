@@ -51,6 +51,7 @@ def test_a_start_in_a_zone_without_a_name_needs_a_timezone():
     [
         pytest.param("@every 1h", HOUR / 2, timedelta(), True, id="now"),
         pytest.param("@every 1h", HOUR / 2, timedelta(seconds=50), False, id="soon"),
+        pytest.param("@every 1h", -timedelta(seconds=40), timedelta(seconds=50), True, id="soon again"),
         pytest.param("@every 1h", HOUR / 2, HOUR, False, id="a later start"),
         pytest.param("@every 1h", HOUR / 2, -HOUR / 4, False, id="a fixed start in the past"),
         pytest.param("@every 1h", -HOUR / 2, timedelta(), False, id="an earlier start"),

@@ -75,8 +75,9 @@ def with_stored_start(declare: Declare, stored: Described | None) -> Declare:
         return declare
     if not declare.schedule.every_us or stored.job.spec != declare.schedule.text:
         return declare
-    if declare.plan.start_us > micros(datetime.now(UTC)):  # noqa: TID251 - the program's own clock
-        return declare  # the job is about to run, so nothing is postponed
+    now_us = micros(datetime.now(UTC))  # noqa: TID251 - the program's own clock
+    if stored.plan.start_us <= now_us < declare.plan.start_us:
+        return declare  # the job is about to run, and later restarts keep this start until it has passed
     return replace(declare, plan=replace(declare.plan, start_us=min(stored.plan.start_us, declare.plan.start_us)))
 
 
