@@ -142,9 +142,12 @@ def test_overlapping_copies_fill_gaps_and_repeat_no_change(pair):
         other.restart()
 
 
-def test_a_copy_outranks_a_file_that_ends_at_a_gap(pair, tmp_path):
+@pytest.mark.parametrize("has_same_end", [False, True])
+def test_a_copy_outranks_a_file_that_ends_at_a_gap(pair, tmp_path, has_same_end):
     whole, other = pair
-    put(whole, "right")
+    (right,) = put(whole, "right")
+    if has_same_end:
+        call(whole, HistoryWriter.read, right, 0)  # this seals the file
     trio.run(other.recorder.flush)
     (tmp_path / "c").mkdir()
     with desk_at(tmp_path / "c") as diverged:
@@ -153,6 +156,9 @@ def test_a_copy_outranks_a_file_that_ends_at_a_gap(pair, tmp_path):
         miss(diverged, "later")
         assert call(diverged, HistoryWriter.doubtful_revisions)
         assert copy(whole, diverged, diverged.reach().start)
+        if has_same_end:
+            assert call(diverged, HistoryWriter.doubtful_revisions) == [right]
+            assert copy(whole, diverged, right)
         assert diverged.ask(PRICES) == [("right",), ("later",)]
         assert not call(diverged, HistoryWriter.doubtful_revisions)
 
