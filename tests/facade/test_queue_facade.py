@@ -408,6 +408,37 @@ def test_changing_max_attempts_is_logged(cluster: Primitives, caplog: pytest.Log
     assert "this process changed max_attempts of queue 'q' to 3 from 5" in caplog.text
 
 
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_stats_are_authorized_as_the_command_that_they_were(is_allowed: bool) -> None:
+    class Policy:
+        @tauraft.hookimpl
+        def tauraft_authorize(self, action: str) -> bool | None:
+            return (action == "submit:tauraft.queues/Stats") == is_allowed if "tauraft.queues" in action else None
+
+    with (
+        MemoryCluster(plugins=[Policy()]) as made,
+        contextlib.nullcontext() if is_allowed else pytest.raises(errors.Refused),
+    ):
+        assert made.queue("q").stats().ready == 0
+
+
+def test_stats_take_no_revision(cluster: Primitives) -> None:
+    before = cluster.queue("q").put(b"x").revision
+    assert counts(cluster) == (1, 0, 0, 0)
+    assert cluster.queue("q").put(b"y").revision == before + 1
+
+
+def test_stats_come_from_a_command_if_the_member_does_not_know_the_query(
+    cluster: Primitives, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise errors.InvalidCommand("unknown message")
+
+    cluster.queue("q").put(b"x")
+    monkeypatch.setattr(type(cluster), "query", refuse)
+    assert counts(cluster) == (1, 0, 0, 0)
+
+
 def test_max_attempts_can_be_declared_without_the_right_to_watch() -> None:
     class OnlyCommands:
         @tauraft.hookimpl

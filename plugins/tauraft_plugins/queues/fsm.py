@@ -108,6 +108,7 @@ from tauraft_primitives.queues.messages import (
     Purge,
     QueueRow,
     QueueStats,
+    ReadStats,
     Redrive,
     Stats,
     SweepExhausted,
@@ -578,10 +579,17 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @applies(Stats)
     def stats(self, command: Stats, context: Context) -> QueueStats:
         context.wait_for_timers()
-        row = self.queues.get(command.queue, NOTHING)
-        return QueueStats(
-            row.ready, row.delayed, row.claimed, row.dead, self._oldest_age(command.queue, context.data_ns)
-        )
+        return self._stats(command.queue, context.data_ns)
+
+    @answers(ReadStats)
+    def read_stats(self, query: ReadStats, context: QueryContext) -> QueueStats:
+        context.wait_for_timers()
+        _, data_ns = context.estimate_clocks()
+        return self._stats(query.queue, data_ns)
+
+    def _stats(self, queue: str, data_ns: int) -> QueueStats:
+        row = self.queues.get(queue, NOTHING)
+        return QueueStats(row.ready, row.delayed, row.claimed, row.dead, self._oldest_age(queue, data_ns))
 
     def _oldest_age(self, queue: str, now_ns: int) -> float | None:
         oldest = next(self.line.under(queue), None)
@@ -1132,6 +1140,7 @@ def _info(id_: str, row: ItemRow, content: Content | None, context: QueryContext
     def seconds_until(at_ns: int | None, now_ns: int) -> float | None:
         return None if at_ns is None else max(0, at_ns - now_ns) / NANOSECONDS
 
+    cluster_ns, data_ns = context.estimate_clocks()
     return ItemInfo(
         id=id_,
         state=row.status,
@@ -1143,9 +1152,9 @@ def _info(id_: str, row: ItemRow, content: Content | None, context: QueryContext
         attempts=row.attempts,
         reason=row.reason,
         history=row.history,
-        age=max(0, context.data_ns - row.put_ns) / NANOSECONDS,
-        due_in=seconds_until(row.due_ns, context.now_ns if row.state == "claimed" else context.data_ns),
-        expires_in=seconds_until(row.expires_ns, context.data_ns),
+        age=max(0, data_ns - row.put_ns) / NANOSECONDS,
+        due_in=seconds_until(row.due_ns, cluster_ns if row.state == "claimed" else data_ns),
+        expires_in=seconds_until(row.expires_ns, data_ns),
     )
 
 

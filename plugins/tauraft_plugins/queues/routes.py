@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-from tauraft.errors import Refused, StaleClaim, TauraftError, WaitTimeout
+from tauraft.errors import InvalidCommand, Refused, StaleClaim, TauraftError, WaitTimeout
 from tauraft.http import Call, Int32, route
 from tauraft_primitives.queues.messages import (
     Ack,
@@ -24,6 +24,7 @@ from tauraft_primitives.queues.messages import (
     Nack,
     Peek,
     Purge,
+    ReadStats,
     Redrive,
     Stats,
     Swept,
@@ -123,7 +124,10 @@ async def _time_left(call: Call, queue: str, tokens: tuple[int, ...]) -> Sequenc
 @route("GET", "/queues/{queue}")
 async def get_queue(call: Call, queue: str) -> Queue:
     """Count a queue's ready, delayed, claimed and dead-lettered items. `oldest_age` is in seconds."""
-    stats = await call.submit(Stats(queue))
+    try:
+        stats = await call.query(ReadStats(queue))
+    except InvalidCommand:  # the node relays to a member that runs tauraft 0.11
+        stats = await call.submit(Stats(queue))
     return Queue(stats.ready, stats.delayed, stats.claimed, stats.dead, stats.oldest_age)
 
 

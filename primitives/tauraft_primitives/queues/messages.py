@@ -525,9 +525,18 @@ class Purge(Checked, Command[Swept], fsm=QUEUES, touches="queue"):
 class Stats(Checked, Command[QueueStats], fsm=QUEUES, touches="queue", only_reads=True):
     """Return a queue's statistics.
 
-    Although it only reads, ``Stats`` is a command, so it goes through the log. The age of the oldest item is measured
-    at the command's timestamp.
+    Although it only reads, ``Stats`` is a command, so it goes through the log. Send it only to a member that does not
+    know ``ReadStats``.
     """
+
+    queue: Name
+
+
+@dataclass(frozen=True, slots=True)
+class ReadStats(Checked, Query[QueueStats], fsm=QUEUES, level=8, touches="queue"):
+    """Return a queue's statistics, without a log entry."""
+
+    _authorized_as = f"submit:{Stats.tag}"
 
     queue: Name
 

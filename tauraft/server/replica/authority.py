@@ -127,7 +127,8 @@ def _own_refusal(authority: Authority, peer_id: str, rank: Rank, verb: str, mess
         return touched_by(message)
 
     options = MessageOptions(type(message))
-    action = f"{verb}:{message.fsm}/{options.authorized_as(message)}"
+    own_verb, _, tag = options.authorized_as(message).rpartition(":")
+    action = f"{own_verb or verb}:{message.fsm}/{tag}"
     if (found := authority(peer_id, rank, action, names)) is not None:
         return found
     if reads_names and options.hides_a_name(message):

@@ -45,4 +45,8 @@ class Leading:
 
     def required_now_ns(self) -> int:
         """Return the cluster time up to which a linearizable query must show no data (SAFETY 123)."""
-        return self._cluster_clock.time_of_read_ns(0, is_leading=self.current() is not None) - self.read_lag_ns
+        return self.estimated_now_ns() - self.read_lag_ns
+
+    def estimated_now_ns(self) -> int:
+        """Return the leader's cluster time, as this replica last learned it. It may be past an unfired timer."""
+        return self._cluster_clock.time_of_read_ns(0, is_leading=self.current() is not None)

@@ -33,7 +33,7 @@ from tauraft.server.service.fair_limit import FairLimit, too_many
 from tauraft.server.service.lagging_reads import LaggingReads
 from tauraft.server.service.sql_limits import SqlLimits
 from tauraft.server.service.type_checks import misfit
-from tauraft.server.state_machine import Behind, PluginErrors, explain, levels
+from tauraft.server.state_machine import Behind, PluginErrors, State, explain, levels
 from tauraft.util.names import SYSTEM
 
 MAX_CALLS: Final = 64
@@ -200,9 +200,7 @@ class Requests:
     def _resume_behind(self) -> None:
         replica, behind, self._behind = self._replica, self._behind, []
         for why, waiting in behind:
-            is_over = why.enough_ns is not None and why.enough_ns <= replica.machine.state.now_ns
-            is_over = is_over or not replica.machine.state.lanes.has_overdue_data(why.plugin, why.data_ns)
-            if is_over or waiting.end.is_closed or replica.availability.suspension:
+            if _has_caught_up(replica.machine.state, why) or waiting.end.is_closed or replica.availability.suspension:
                 self._end_wait(waiting, replica.availability.suspension)
             else:
                 self._behind.append((why, waiting))
@@ -383,6 +381,16 @@ class Requests:
                 end.deliver(Response(call.request, self._replica.machine.applied_index, data))
         finally:
             end.calls -= 1
+
+
+def _has_caught_up(state: State, why: Behind) -> bool:
+    """Return whether a query's wait for timers is over."""
+    if why.enough_ns is not None:
+        if why.enough_ns <= state.now_ns:
+            return True
+        if state.timers.is_shared_due(why.enough_ns):
+            return False
+    return not state.lanes.has_overdue_data(why.plugin, why.data_ns)
 
 
 def asked_by(end: ClientConnection, call: Call) -> tuple[str, Rank]:

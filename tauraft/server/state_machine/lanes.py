@@ -28,7 +28,8 @@ class DueTimer(NamedTuple):
 class Behind(Exception):
     """Raised for a query that must wait until the timers of ``plugin`` have fired up to ``data_ns``.
 
-    If ``enough_ns`` is set, the wait also ends when an entry with that cluster time has been applied.
+    If ``enough_ns`` is set, the query also waits for the timers of the cluster clock up to that time, but only until an
+    entry with that time has been applied.
     """
 
     def __init__(self, plugin: str, data_ns: int, enough_ns: int | None = None) -> None:

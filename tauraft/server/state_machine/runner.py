@@ -112,6 +112,8 @@ class Runner:
         # Returns the cluster time up to which such a query must show no data, even if no applied entry has that time yet.
         self.required_now_ns: Callable[[], int] = lambda: 0
         self._query_lag_ns = 0  # how far the applied time is behind that time, during such a query
+        self.estimated_now_ns: Callable[[], int] = lambda: 0  # returns the leader's cluster time, as it is known here
+        self._query_estimates = False  # whether the running query may use that time
 
     def wake(self, name: str) -> FSM | None:
         """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.
@@ -156,13 +158,13 @@ class Runner:
         With ``can_wait``, raise ``Behind`` instead of showing data whose time is over. With ``has_lagged``, the query
         has waited for a recent entry already, so only the applied time counts.
         """
-        self._query_waits = can_wait
+        self._query_waits, self._query_estimates = can_wait, can_wait and not has_lagged
         if can_wait and not has_lagged and self._system.data_timers.rows:
             self._query_lag_ns = max(0, self.required_now_ns() - self.state.now_ns)
         try:
             return self._answer(query, now_ns)
         finally:
-            self._query_waits, self._query_lag_ns = False, 0
+            self._query_waits, self._query_estimates, self._query_lag_ns = False, False, 0
 
     def _answer(self, query: Query[Any], now_ns: int) -> Any:
         fsm = self.wake(query.fsm)
@@ -226,6 +228,21 @@ class Runner:
         if self._query_lag_ns and not is_overdue_at(self.state.data_ns):
             raise Behind(name, self.required_data_ns, self.state.now_ns + self._query_lag_ns)
         return True
+
+    def estimate_lag_ns(self, name: str) -> int | None:
+        """Return how far the leader's clock is ahead of the applied time, or None if the query must use its own time.
+
+        Raises ``Behind`` if that clock has reached a deadline on the cluster clock, such as a claim's (SAFETY 52).
+        """
+        if not self._query_estimates:
+            return None
+        state = self.state
+        lag_ns = max(0, self.estimated_now_ns() - state.now_ns)
+        deadline_ns = self._timers.next_shared_ns()
+        if deadline_ns is not None and state.now_ns < deadline_ns <= state.now_ns + lag_ns:
+            raise Behind(name, state.data_ns, deadline_ns)
+        wall_deadline_ns = self._timers.next_deadlines_ns()[1]
+        return None if wall_deadline_ns is not None and wall_deadline_ns <= state.wall_ns + lag_ns else lag_ns
 
     def _overtakes_timer_of(self, name: str) -> bool:
         """Return whether the running timer is another plugin's, and ``name`` has an earlier one that has yet to fire."""

@@ -342,6 +342,13 @@ class AnswerContext:
         self._runner.counts.time_reads += 1
         return self._runner.times_of_query(self._fsm, self._now_ns, self._wall_ns)[1]
 
+    def estimate_clocks(self) -> tuple[int, int]:
+        lag_ns = self._runner.estimate_lag_ns(self._fsm)
+        if lag_ns is None:
+            return self.now_ns, self.data_ns
+        now_ns = self._now_ns + lag_ns
+        return now_ns, self._runner.times_of_query(self._fsm, now_ns, self._wall_ns)[1]
+
     def has_passed(self, data_ns: int, *, at_revision: int | None = None) -> bool:
         runner = self._runner
         if at_revision is not None:

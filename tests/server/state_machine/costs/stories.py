@@ -283,6 +283,7 @@ def queueing(world: World) -> None:
         queues.Peek(CROWDED),
         queues.Peek(CROWDED, "id"),
         queues.Length(CROWDED),
+        queues.ReadStats(CROWDED),
         queues.ListQueues(limit=1),
     ):
         assert world.ask(query)

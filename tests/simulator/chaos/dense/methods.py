@@ -26,7 +26,7 @@ NOT_CALLED: Final[dict[str, tuple[str, ...]]] = {
         "AsyncSchedules.trigger", "AsyncSchedules.cancel", "AsyncSchedules.delete",
     ),
     "The method only reports state, through the same kind of request as methods that are called.": (
-        "AsyncSchedules.get", "AsyncSchedules.list", "AsyncQueue.get", "AsyncQueue.peek", "AsyncQueue.stats",
+        "AsyncSchedules.get", "AsyncSchedules.list", "AsyncQueue.get", "AsyncQueue.peek",
         "AsyncCyclicBarrier.info", "AsyncDoubleBarrier.info",
     ),
     "The subject calls the method in its final check, after the calls have been counted.": (

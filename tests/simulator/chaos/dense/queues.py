@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from random import Random
+from unittest.mock import patch
 
 import trio
 
 from tauraft import errors
 from tauraft.commands import Ack, Add
 from tauraft.facade.cluster import AsyncClient
+from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft_primitives.queues.handle import AsyncClaim, AsyncQueue
 from tauraft_primitives.queues.messages import Declare
 from tests.simulator.chaos.dense.holds import HoldSubject, linger, passes
@@ -43,6 +45,21 @@ class Queues(HoldSubject):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(shorten)
                 self.rely_on("the shortened claim", await other.cluster.queue("shortened").claim(timeout=10))
+            await self._count_an_overdue_claim(other.cluster.queue("overdue"))
+
+    async def _count_an_overdue_claim(self, queue: AsyncQueue) -> None:
+        """Ask for the statistics while the entry that ends a claim is late (SAFETY 52)."""
+
+        async def count() -> None:
+            self.require((await queue.stats()).claimed == 0, "an expired claim was counted")
+
+        await queue.put(b"")
+        await queue.claim(visibility=0.5)
+        async with trio.open_nursery() as nursery:
+            with patch.object(Proposer, "propose", lambda proposer, is_settled: proposer.propose_nothing()):
+                await trio.sleep(1)
+                nursery.start_soon(count)
+                await trio.sleep(0.3)
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         queue, visibility = cluster.queue("jobs", background_ack=random.random() < 0.3), random.choice((1, 3, 600))
@@ -74,7 +91,13 @@ class Queues(HoldSubject):
 
     async def _manage(self, cluster: AsyncClient, queue: AsyncQueue, random: Random) -> None:
         id = random.choice(self._accepted[-3:] or ["missing"])
-        match random.choice(("cancel", "reschedule", "redrive", "limit", "put many")):
+        match random.choice(("cancel", "reschedule", "redrive", "limit", "count", "put many")):
+            case "count":
+                kept = set(self._accepted)
+                stats = await queue.stats()
+                kept -= self._maybe_gone
+                total = stats.ready + stats.delayed + stats.claimed + stats.dead
+                self.require(total >= len(kept), f"{stats} lacks some of {len(kept)} accepted items")
             case "limit":
                 await cluster.submit(Declare(queue.name, random.choice((1, 2, 20))))
             case "cancel":
