@@ -415,7 +415,12 @@ def by_call(claim):
     claim.ack()
 
 
-@pytest.mark.parametrize("handle", [in_block, by_call])
+def in_batch(claim):
+    sell()
+    claim._queue.ack_many([claim])
+
+
+@pytest.mark.parametrize("handle", [in_block, by_call, in_batch])
 @pytest.mark.parametrize("background_ack", [False, True])
 @pytest.mark.parametrize(("scope", "left"), [(atomic, 0), (rolled_back, 1)])
 def test_an_item_is_acknowledged_only_by_the_commit(cluster, handle, background_ack, scope, left):

@@ -23,6 +23,7 @@ def produce_and_consume(cluster: tauraft.Cluster) -> None:
     assert_type(job.token, int)
     job.nack(delay=1, reason="later")
     assert_type(jobs.claim_many(10), list[tauraft.Claim])
+    jobs.ack_many(jobs.claim_many(10))
     assert_type(jobs.dead(), list[tauraft.Item])
     assert_type(jobs.stats().oldest_age, float | None)
     assert_type(jobs.push("id", b""), bool)

@@ -76,7 +76,10 @@ class Queues(HoldSubject):
                 claims = await queue.claim_many(2, visibility=1, timeout=0.5)
                 for claim in claims:
                     self._claimed(claim)
-                await self._settle(cluster, claims[0], random)  # a second claim is left to expire
+                if random.random() < 0.5:
+                    await self._ack_all(queue, claims, random)
+                else:
+                    await self._settle(cluster, claims[0], random)  # a second claim is left to expire
 
     async def _put(self, queue: AsyncQueue, random: Random) -> None:
         id, group = self.scene.unique("item"), random.choice((None, None, "the group"))
@@ -114,6 +117,14 @@ class Queues(HoldSubject):
     def _claimed(self, claim: AsyncClaim) -> None:
         self.rely_on(claim.group or claim.id, claim)
         self.require(claim.id not in self._gone or not passes(claim), f"{claim.id} was delivered after its removal")
+
+    async def _ack_all(self, queue: AsyncQueue, claims: list[AsyncClaim], random: Random) -> None:
+        await linger(random)
+        self._maybe_gone.update(claim.id for claim in claims)
+        await queue.ack_many(claims)
+        for claim in claims:
+            self.require(claim.id not in self._gone, f"{claim.id} was removed twice")
+            self._gone.add(claim.id)
 
     async def _settle(self, cluster: AsyncClient, claim: AsyncClaim, random: Random) -> None:
         if random.random() < 0.3:
