@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import timedelta
 from random import Random
 from typing import Self
 
-from tauraft.config import SHUTDOWN_TIMEOUT_S
-from tauraft.facade.cluster import AsyncCluster
+from tauraft.config import SHUTDOWN_TIMEOUT_S, ClusterOptions, value_set_outside
+from tauraft.config.sources import is_set_outside
+from tauraft.facade.cluster import UNSET, AsyncCluster
 from tauraft.testing.idle_time import IdleTime
 from tauraft.testing.stepped_engine import SteppedEngine
 
@@ -45,8 +48,13 @@ class AsyncMemoryCluster(AsyncCluster):
             label=label,
             backup_url=None,  # a test must not use the backups that the application's configuration names
             disposable=False,
+            key_file=None if _is_key_file_missing() else UNSET,
         )
         self._stepped: SteppedEngine | None = None
+
+    def _options_to_open(self) -> ClusterOptions:
+        """Keep the keys, but do not poll their file, because no time is skipped while that task has a deadline."""
+        return replace(super()._options_to_open(), key_file=None)
 
     async def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         if self._begin_anew() or self._stepped is None:
@@ -88,3 +96,9 @@ class AsyncMemoryCluster(AsyncCluster):
         self._caller.engine.must_be_usable()
         assert self._stepped is not None
         self._stepped.advance(seconds)
+
+
+def _is_key_file_missing() -> bool:
+    """Return whether the application's configuration names a key file that this host lacks, such as production's."""
+    path = None if is_set_outside("encryption_key") else value_set_outside("key_file")
+    return path is not None and not os.path.exists(path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import ExitStack, suppress
 from datetime import timedelta
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -122,6 +123,21 @@ def test_years_pass_with_exact_deadlines_and_holds_stay_held(session_ttl: float)
         cluster.advance(0.001)
         assert cluster.kv.get("offer") is None
         plain.check()
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_idle_time_is_skipped_although_the_application_has_a_key_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    secret, file = bytes(range(32)), tmp_path / "app.key"
+    if exists:
+        file.touch(0o600)
+        file.write_text(secret.hex())
+    monkeypatch.setenv("TAURAFT_KEY_FILE", str(file))
+    with MemoryCluster() as cluster:
+        cluster.advance(100)
+        assert engine_of(cluster).time.skipped_ns
+        assert [key.secret for key in cluster.options.encryption_key] == [secret] * exists
 
 
 def test_a_skip_loses_no_nanosecond_so_a_rate_limit_refills_on_time() -> None:
