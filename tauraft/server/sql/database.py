@@ -39,6 +39,7 @@ from tauraft.server.sql.history import HEAD
 from tauraft.server.sql.json_text import MACROS
 from tauraft.server.sql.past_views import (
     HISTORY_VIEWS,
+    PAST_MACRO,
     PastViews,
     completing_macro,
     create_view,
@@ -46,6 +47,8 @@ from tauraft.server.sql.past_views import (
     one_row,
     reads_history,
     refusal_in,
+    source_of,
+    without_past_timers,
 )
 from tauraft.server.sql.results import fetch
 
@@ -144,6 +147,7 @@ class Database:
         if not duckdb.__version__.startswith("1."):
             config["async_threads"] = _THREADS  # the default is four for each CPU of the host
         self._writer = duckdb.connect(":memory:", config=config)
+        self.unzoned_queries: set[int] = set()  # for ``results.fetch``
         self._has_staged = False
         self._has_origins: dict[str, bool] = {}  # for each sealed file, whether it has commands and senders
         self._views: Mapping[str, str] = {}
@@ -156,6 +160,7 @@ class Database:
         self._writer.execute(_TABLES + MACROS)
         self._writer.execute(completing_macro({}, {}))
         self.set_history([])
+        self._writer.execute(PAST_MACRO)
         if directory is not None:
             self._writer.execute(f"SET allowed_directories = [{literal(directory)}]")
         self._writer.execute("SET enable_external_access = false")
@@ -333,13 +338,13 @@ class Database:
             self._writer.execute(f"DROP VIEW IF EXISTS {identifier(view)}")
         self._views, self._short, self._owners = dict(views), {}, dict(owners)
         for view, select in views.items():
-            self._writer.execute(create_view(view, select.format(source="internal.state")))
+            self._writer.execute(create_view(view, select.format(source=source_of(view))))
         problems = []
         for name, select in short_names.items():
             try:
                 if name in self._views or name in HISTORY_VIEWS:
                     raise duckdb.CatalogException("another view already has this name")
-                self._writer.execute(create_view(name, select))
+                self._writer.execute(create_view(name, without_past_timers(select)))
             except duckdb.Error as error:
                 problems.append(f"{name}: {_in_a_line(error)}")
             else:
@@ -353,7 +358,7 @@ class Database:
         return Cursor(self, self._writer.cursor())
 
     def show_state(self, past: PastViews, as_of: int | datetime) -> None:
-        past.show_state(as_of, self._views, self._short, self._owners)
+        past.show_state(as_of, self._owners)
 
 
 class Cursor:
@@ -410,7 +415,8 @@ class Cursor:
         self._connection.execute("BEGIN TRANSACTION READ ONLY")
         try:
             index = past.check()
-            return Result(*fetch(self._connection, quote_at(question.query), list(question.parameters)), index)
+            query, parameters = quote_at(question.query), list(question.parameters)
+            return Result(*fetch(self._connection, query, parameters, self._database.unzoned_queries), index)
         finally:
             with suppress(duckdb.Error):
                 self._connection.execute("ROLLBACK")

@@ -40,6 +40,10 @@ class Mirror:
     def revision(self) -> int:
         return self._stand.revision
 
+    def is_current(self, history: HistoryFiles | MemoryHistory) -> bool:
+        """Return whether the database is loaded, and already has everything in ``history``. This does not block."""
+        return self.is_loaded and self._stand == history.stand and self._shown == self._outline_of(history)
+
     def drop(self) -> None:
         if self.database is not None:
             self.database.close()
@@ -130,10 +134,16 @@ class Mirror:
             self._views = views, short_names
 
     def _show(self, database: AnyDatabase, history: HistoryFiles | MemoryHistory) -> None:
-        shown = history.sealed, history.live_start, history.reach().start, self._first_entry
+        shown = self._outline_of(history)
         if shown != self._shown:
             database.set_history(*shown)
             self._shown = shown
+
+    def _outline_of(
+        self, history: HistoryFiles | MemoryHistory
+    ) -> tuple[Sequence[tuple[str, int | None]], int, int, tuple[int, int] | None]:
+        """Return the arguments for ``set_history``."""
+        return history.sealed, history.live_start, history.reach().start, self._first_entry
 
     @contextmanager
     def _dropping_on_failure(self) -> Iterator[None]:

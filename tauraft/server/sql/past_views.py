@@ -1,6 +1,7 @@
 """Shows a query the past that it asks for, or raises ``Compacted`` if a change that it needs is missing (SAFETY 130).
 
-``as_of`` computes a past state by undoing the later changes, in temporary views that shadow the regular ones.
+``as_of`` computes a past state by undoing the later changes. Each view chooses its source when a query is bound, by the
+variables of that query's cursor. A query of the past therefore costs nothing for the tables that it does not read.
 """
 
 from __future__ import annotations
@@ -28,12 +29,26 @@ _CHANGES: Final = f"""
         {searchable("new")} AS value, command, CAST(sender AS JSON) AS sender
     FROM (SELECT * REPLACE (tauraft_completed(view, revision, new) AS new) FROM
 """
+_AS_OF: Final = "getvariable('tauraft_as_of')"  # NULL in a query of the present
+_IS_SHOWN: Final = f"view <> '{RESHAPED}' AND ({_AS_OF} IS NULL OR revision <= {_AS_OF})"
 # A cursor sets these variables, which reach ``history`` also where a plugin's view reads it.
 HISTORY_VIEWS: Final = {
     "history": f"""{_CHANGES} query_table(coalesce(getvariable('tauraft_source'), 'internal.changes')))
-        WHERE revision > coalesce(getvariable('tauraft_since'), 0) AND view <> '{RESHAPED}'""",
-    "partial_history": f"{_CHANGES} internal.changes) WHERE view <> '{RESHAPED}'",
+        WHERE revision > coalesce(getvariable('tauraft_since'), 0) AND {_IS_SHOWN}""",
+    "partial_history": f"{_CHANGES} internal.changes) WHERE {_IS_SHOWN}",
 }
+# ``tauraft_past(name)`` has the rows that one view had at ``as_of``. Only this view's later changes are grouped, so
+# neither unchanged rows nor other tables need memory.
+_LATER: Final = f"FROM internal.changes WHERE view = wanted AND revision > {_AS_OF} GROUP BY key"
+PAST_MACRO: Final = f"""
+    CREATE MACRO tauraft_past(wanted) AS TABLE (
+        SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {_LATER}) USING (key) WHERE view = wanted
+        UNION ALL
+        SELECT wanted, key, arg_min_null(tauraft_completed(view, revision, old), revision) AS value {_LATER}
+        HAVING value IS NOT NULL
+    )
+"""
+_TIMERS: Final = "FROM internal.timers"
 _NO_PAST_TIMERS: Final = "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line)"
 _MISSING_TABLE: Final = re.compile(r"Table with name (\w+) does not exist")
 _RESHAPED_ERROR: Final = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
@@ -47,21 +62,13 @@ class PastViews:
         self._as_of: int | None = None
         self._needed: int | None = None  # the query needs every change after this revision
 
-    def show_state(
-        self, as_of: int | datetime, views: Mapping[str, str], short_names: Mapping[str, str], owners: Mapping[str, str]
-    ) -> None:
-        """Make the cursor see the state at ``as_of``. The other arguments are those of ``Database.set_views``."""
-        cursor = self._cursor
+    def show_state(self, as_of: int | datetime, owners: Mapping[str, str]) -> None:
+        """Make the cursor see the state at ``as_of``. ``owners`` has the plugin of each table's view."""
         at = self._as_of = self._needed = self._revision_of(as_of, "as_of", "as_of is too old")
-        reshaped = last_reshapings(cursor, owners, at)
-        cursor.execute(_past_macro(at))  # parsed once for all views
-        for view, select in views.items():
-            source = _unreadable(owners[view], reshaped[view]) if view in reshaped else f"tauraft_past({literal(view)})"
-            cursor.execute(create_view(view, select.format(source=source), temporary=True))
-        for name, select in HISTORY_VIEWS.items():
-            cursor.execute(create_view(name, f"{select} AND revision <= {at}", temporary=True))
-        for name, select in short_names.items():
-            cursor.execute(create_view(name, select.replace("FROM internal.timers", _NO_PAST_TIMERS), temporary=True))
+        self._cursor.execute(f"SET VARIABLE tauraft_as_of = CAST({at} AS UBIGINT)")
+        for view, revision in last_reshapings(self._cursor, owners, at).items():
+            rows = _unreadable(owners[view], revision)
+            self._cursor.execute(f"SET VARIABLE {identifier(_refusal_variable(view))} = {literal(rows)}")
 
     def hide_history(self) -> None:
         """Make a query that reads ``history`` fail when it is bound, until ``show_history`` has been called."""
@@ -131,6 +138,17 @@ class PastViews:
         return Compacted(text, oldest=oldest, oldest_us=us)
 
 
+def source_of(view: str) -> str:
+    """Return the SQL source of a table's JSON rows, which follows ``PastViews.show_state``."""
+    rows = _choice("FROM internal.state", f"FROM tauraft_past({literal(view)})")
+    return f"query(coalesce(getvariable({literal(_refusal_variable(view))}), {rows}))"
+
+
+def without_past_timers(select: str) -> str:
+    """Return a view's SELECT, changed so that reading the timers fails in a query with ``as_of``."""
+    return select.replace(_TIMERS, f"FROM query({_choice(_TIMERS, _NO_PAST_TIMERS)})")
+
+
 def last_reshapings(cursor: duckdb.DuckDBPyConnection, owners: Mapping[str, str], after: int = 0) -> dict[str, int]:
     """Return the revision of the last upgrade that has replaced each view's table. ``owners`` has the views' plugins."""
     marks = cursor.execute(
@@ -176,8 +194,8 @@ def refusal_in(error: Exception) -> Compacted | None:
     return found and Compacted(found[0], oldest=int(found[1]))
 
 
-def create_view(name: str, select: str, *, temporary: bool = False) -> str:
-    return f"CREATE OR REPLACE {'TEMP ' if temporary else ''}VIEW {identifier(name)} AS {select}"
+def create_view(name: str, select: str) -> str:
+    return f"CREATE OR REPLACE VIEW {identifier(name)} AS {select}"
 
 
 def one_row(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
@@ -191,23 +209,21 @@ def _time_of(us: int | None) -> datetime | None:
     return None if us is None else EPOCH + timedelta(microseconds=us)
 
 
-def _past_macro(revision: int) -> str:
-    """Return the SQL that defines ``tauraft_past(name)`` as the rows that one view had at ``revision``.
+def _choice(present: str, past: str) -> str:
+    """Return the SQL expression for the text ``past`` in a query with ``as_of``, and for ``present`` in any other."""
+    return f"CASE WHEN {_AS_OF} IS NULL THEN {literal(present)} ELSE {literal(past)} END"
 
-    Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
-    """
-    later = f"FROM internal.changes WHERE view = wanted AND revision > {revision} GROUP BY key"
-    unchanged = (
-        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = wanted"
-    )
-    undone = f"SELECT wanted, key, arg_min_null(tauraft_completed(view, revision, old), revision) AS value {later} HAVING value IS NOT NULL"
-    return f"CREATE TEMP MACRO tauraft_past(wanted) AS TABLE ({unchanged} UNION ALL {undone})"
+
+def _refusal_variable(view: str) -> str:
+    return f"tauraft_unreadable_{view}"
 
 
 def _unreadable(plugin: str, revision: int) -> str:
-    """Return an SQL row source that raises an error when it is read.
+    """Return a SELECT that raises an error when it is read.
 
     It stands in for a plugin's unavailable history, so that only queries on that plugin's tables fail.
     """
     why = f"the plugin {plugin} was upgraded or retired at revision {revision}; this table cannot be read as of an earlier one"
-    return f"(SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text))"
+    return (
+        f"SELECT text AS view, text AS key, text AS value FROM (SELECT CAST(error({literal(why)}) AS VARCHAR) AS text)"
+    )

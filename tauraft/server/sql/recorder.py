@@ -154,7 +154,10 @@ class Recorder:
 
         backlog.writing = batch
         try:
-            await self._run(write)
+            if self._writer.can_skip(batch):
+                has_begun = True
+            else:
+                await self._run(write)
         finally:
             backlog.writing = None
             if not has_begun:  # a query was cancelled while it waited for a worker
@@ -244,7 +247,7 @@ class Recorder:
                 database = mirror.database
             if database is None:
                 database, views = await self._load()
-            if question.as_of is None and self._needs_timers(question.query):
+            if question.as_of is None and _needs_timers(question.query, views[1]):
                 await self._load_timers(database)
 
             def prepare() -> tuple[Any, Reach]:
@@ -321,10 +324,6 @@ class Recorder:
         declared = tuple(item for fsm in bundled_first for item in fsm.sql_views.items())
         return declared if timers.VIEW in dict(declared) else ((timers.VIEW, timers.SHAPE.select), *declared)
 
-    def _needs_timers(self, query: str) -> bool:
-        plugins_views = (select for name, select in self._short_names() if name != timers.VIEW)
-        return timers.is_named_in([query, *plugins_views])
-
     async def _load_timers(self, database: AnyDatabase) -> None:
         machine = self._machine
         generation, describer = machine.generation, timers.TimerDescriber(machine)
@@ -345,6 +344,10 @@ class Recorder:
     def _must_be_at(self, generation: int) -> None:
         if self._machine.generation != generation or self._machine.state.is_discarded:
             raise _replaced()
+
+
+def _needs_timers(query: str, short_names: Sequence[tuple[str, str]]) -> bool:
+    return timers.is_named_in([query, *(select for name, select in short_names if name != timers.VIEW)])
 
 
 def _replaced() -> Unavailable:

@@ -16,34 +16,52 @@ if TYPE_CHECKING:
 
 MAX_ROWS = 100_000
 _CHUNK_ROWS = 500
+_MAX_HINTS = 1_000
 _ZONED = "TIMESTAMP WITH TIME ZONE"
 
 Chunk = Sequence[Sequence[Any]]
+_Heading = tuple[tuple[str, ...], tuple[str, ...]]  # the names and the types of the columns
 
 
 def fetch(
-    cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]
+    cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any], unzoned: set[int]
 ) -> tuple[tuple[str, ...], tuple[str, ...], tuple[bytes, ...]]:
-    """Run the query, and return the names and the types of its columns, and its rows in packed chunks."""
+    """Run the query, and return the names and the types of its columns, and its rows in packed chunks.
+
+    A query is described first, so that one with TIMESTAMPTZ columns need not run twice. ``unzoned`` has the hashes of
+    recent queries without such columns, which skip that step. It is only a hint, because parameters can change the types.
+    """
     import duckdb
 
     if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
-        return _fetch_unzoned(cursor, query, parameters)
+        return *_execute(cursor, query, parameters), _packed(_chunks(cursor))
     select = _without_semicolons(query)
-    described = cursor.execute(f"DESCRIBE FROM ({select}\n)", parameters).fetchall()
+    described = None if hash(query) in unzoned else _describe(cursor, select, parameters)
     refuse_blobs_as_json(cursor, select, parameters)
-    columns, types = tuple(column[0] for column in described), tuple(column[1] for column in described)
-    if not any(_ZONED in kind for kind in types):
-        return _fetch_unzoned(cursor, query, parameters)
-    return columns, types, _packed(_zoned_chunks(cursor, select, parameters, types))
+    if described is None or not _has_zones(described[1]):
+        columns, types = _execute(cursor, query, parameters)
+        if not _has_zones(types):
+            if len(unzoned) >= _MAX_HINTS:
+                unzoned.clear()
+            unzoned.add(hash(query))
+            return columns, types, _packed(_chunks(cursor))
+        unzoned.discard(hash(query))
+        described = _describe(cursor, select, parameters)
+    return *described, _packed(_zoned_chunks(cursor, select, parameters, described[1]))
 
 
-def _fetch_unzoned(
-    cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]
-) -> tuple[tuple[str, ...], tuple[str, ...], tuple[bytes, ...]]:
+def _describe(cursor: duckdb.DuckDBPyConnection, select: str, parameters: list[Any]) -> _Heading:
+    described = cursor.execute(f"DESCRIBE FROM ({select}\n)", parameters).fetchall()
+    return tuple(column[0] for column in described), tuple(column[1] for column in described)
+
+
+def _execute(cursor: duckdb.DuckDBPyConnection, query: str, parameters: list[Any]) -> _Heading:
     described = cursor.execute(query, parameters).description or ()
-    columns, types = tuple(column[0] for column in described), tuple(str(column[1]) for column in described)
-    return columns, types, _packed(_chunks(cursor))
+    return tuple(column[0] for column in described), tuple(str(column[1]) for column in described)
+
+
+def _has_zones(types: Sequence[str]) -> bool:
+    return any(_ZONED in kind for kind in types)
 
 
 def _chunks(cursor: duckdb.DuckDBPyConnection) -> Iterator[Chunk]:

@@ -75,6 +75,11 @@ class HistoryWriter:
             self.history = files
             self.mirror.drop()  # it lacks the lines that the current file had before
 
+    def can_skip(self, batch: Batch) -> bool:
+        """Return whether ``batch`` has nothing new, as between two queries on an idle cluster. This does not block."""
+        is_empty = not batch.frames and batch.gap_end is None and not batch.is_reshaped
+        return is_empty and batch.end == self.history.stand and self.mirror.is_current(self.history)
+
     def write(self, batch: Batch) -> None:
         try:
             try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import duckdb
@@ -35,6 +36,23 @@ def test_as_of_needs_no_memory_for_the_changes_of_other_tables(tmp_path: Path) -
         made.add_changes(b"3\t0\tquiet\tk\told\tnew\n", 3, 3)
         made.set_views({"quiet": "SELECT value FROM {source} WHERE view = 'quiet'"}, {}, {"quiet": "acme"})
         assert rows(made.cursor().run(Question("FROM quiet", as_of=1))) == [("old",)]
+
+
+def test_as_of_defines_no_view_and_does_not_affect_the_next_query() -> None:
+    with closing(Database(None)) as made:
+        made.add_changes(b"3\t0\tquiet\tk\told\tnew\n", 3, 3)
+        views = {"quiet": "SELECT value FROM {source} WHERE view = 'quiet'"}
+        made.set_views(views, {"short": "FROM quiet"}, {"quiet": "acme"})
+        query = "SELECT value, (SELECT count(*) FROM duckdb_views() WHERE temporary AND NOT internal) FROM short"
+        assert rows(made.cursor().run(Question(query, as_of=1))) == [("old", 0)]
+        assert rows(made.cursor().run(Question(query))) == [("new", 0)]
+
+
+def test_a_repeated_query_returns_zoned_times_when_its_parameter_changes_the_type() -> None:
+    moment = datetime(2030, 1, 2, tzinfo=UTC)
+    with closing(Database(None)) as made:
+        for value in (1, 2, moment, moment, 3):
+            assert rows(made.cursor().run(Question("SELECT ?", [value]))) == [(value,)]
 
 
 def test_sealing_frees_the_memory_of_old_rows() -> None:

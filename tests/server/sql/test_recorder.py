@@ -16,7 +16,7 @@ from tauraft.errors import Compacted, Refused, TooLarge, Unavailable
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.protocol.system import Activate, Resume, Retire
 from tauraft.server.sql import backlog, lines as text, recorder as sql
-from tauraft.server.sql.database import Question
+from tauraft.server.sql.database import Database, Question
 from tauraft.server.sql.history import HistoryFiles
 from tauraft.server.state_machine.batch import Item
 from tauraft_plugins.kv.fsm import KeyValue
@@ -632,3 +632,14 @@ def test_a_query_during_a_replay_does_not_hide_the_rest_of_it_from_later_queries
                 assert desk.ask("SELECT key FROM kv") == [("a",)]
             session.run(Put("b", b""))
             assert desk.ask("SELECT key FROM kv ORDER BY key") == [("a",), ("b",)]
+
+
+def test_a_query_updates_the_database_only_after_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    updates, add_changes = [], Database.add_changes
+    with desk_at(tmp_path) as desk:
+        session = desk.replica.open()
+        desk.ask("FROM kv")
+        monkeypatch.setattr(Database, "add_changes", lambda *arguments: updates.append(add_changes(*arguments)))
+        assert (desk.ask("SELECT key FROM kv"), len(updates)) == ([], 0)
+        session.run(Put("a", b"1"))
+        assert (desk.ask("SELECT key FROM kv"), len(updates)) == ([("a",)], 1)
