@@ -65,11 +65,19 @@ class Column:
 class ParquetWriter:
     """Writes a Parquet file through the ``write`` callback. Call ``add_group`` for each row group, then ``finish``.
 
-    A page is compressed if a sample of it shrinks to less than ``max_ratio`` of its size.
+    A page is compressed if a sample of it shrinks to less than ``max_ratio`` of its size. ``compress`` must work like
+    ``zlib.compress``.
     """
 
-    def __init__(self, write: Callable[[bytes], object], columns: Sequence[Column], *, max_ratio: float = 0.9) -> None:
-        self._write, self._max_ratio = write, max_ratio
+    def __init__(
+        self,
+        write: Callable[[bytes], object],
+        columns: Sequence[Column],
+        *,
+        max_ratio: float = 0.9,
+        compress: Callable[..., bytes] = zlib.compress,
+    ) -> None:
+        self._write, self._max_ratio, self._compress = write, max_ratio, compress
         self._columns = columns
         self._offset = 0
         self._groups: list[bytes] = []  # the encoded metadata of each row group
@@ -114,6 +122,9 @@ class ParquetWriter:
         )  # fmt: skip
         self._put(footer + _length(len(footer)) + _MAGIC)
 
+    def _gzip(self, data: bytes) -> bytes:
+        return self._compress(data, 1, wbits=31)
+
     def _put(self, data: bytes) -> None:
         self._write(data)
         self._offset += len(data)
@@ -133,9 +144,9 @@ class ParquetWriter:
             page = b"".join(parts)
         size, codec = len(page), _UNCOMPRESSED
         if size > SMALL_BYTES:
-            sample = _gzip(page[:SAMPLE_BYTES])
+            sample = self._gzip(page[:SAMPLE_BYTES])
             if len(sample) < min(size, SAMPLE_BYTES) * self._max_ratio:
-                page, codec = sample if size <= SAMPLE_BYTES else _gzip(page), _GZIP
+                page, codec = sample if size <= SAMPLE_BYTES else self._gzip(page), _GZIP
         content = _struct((1, _I32, _int(count)), (2, _I32, _int(_PLAIN)), (3, _I32, _int(_RLE)), (4, _I32, _int(_RLE)))
         head = _struct(
             (1, _I32, _int(_DATA_PAGE)), (2, _I32, _int(size)), (3, _I32, _int(len(page))), (5, _STRUCT, content)
@@ -190,10 +201,6 @@ def _present(values: Sequence[Any]) -> bytes:
     bits = int("".join(["1" if value else "0" for value in reversed(values)]) or "0", 2).to_bytes(byte_count, "little")
     run = _varint(byte_count << 1 | 1) + bits
     return _length(len(run)) + run
-
-
-def _gzip(data: bytes) -> bytes:
-    return zlib.compress(data, 1, wbits=31)
 
 
 def _varint(number: int) -> bytes:

@@ -45,6 +45,11 @@ from tauraft.server.sql.reach import Reach
 from tauraft.storage.file_system import File, FileSystem, open_private, read_whole, write_atomically
 from tauraft.storage.parquet import Column, Kind, ParquetWriter
 
+try:
+    from isal.isal_zlib import compress  # the same format as zlib's, and five times as fast
+except ImportError:  # isal has no wheel for this processor
+    from zlib import compress
+
 FORMAT = 1
 HEAD = "#"
 # A history line with this view name records that a plugin was upgraded or retired at that revision. The line's key is
@@ -408,7 +413,8 @@ def seal_lines(source: str, target: str) -> None:
         has_origins = any(line.count(b"\t") >= len(_COLUMNS) for line in lines)
         columns = _COLUMNS + _ORIGIN if has_origins else _COLUMNS
         lines.seek(0)
-        writer = ParquetWriter(sealed.write, columns, max_ratio=0.7)  # gzip is slowest on base64, and saves a quarter
+        # The ratio leaves out base64 of random bytes, on which gzip is slowest and saves only a quarter.
+        writer = ParquetWriter(sealed.write, columns, max_ratio=0.7, compress=compress)
         while (changes := _next_changes(lines)) is not None:
             if changes:
                 writer.add_group(_columns_of(changes, len(columns)))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
@@ -9,9 +11,11 @@ import duckdb
 import pytest
 
 from tauraft.limits import MIB
+from tauraft.server.sql import history
 from tauraft.server.sql.history import HistoryEnd, HistoryFiles, _finished_blocks, seal_lines
 from tauraft.storage.file_system import FileSystem, read_whole
 from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
+from tauraft.storage.parquet import first_and_last
 
 DIRECTORY = "/projection"
 
@@ -200,3 +204,19 @@ def test_a_file_without_changes_becomes_an_empty_parquet_file(tmp_path: Path) ->
     (tmp_path / "live.tsv").write_text("6\t99\t#\t0\t0\t1\n")
     seal_lines(f"{tmp_path}/live.tsv", f"{tmp_path}/sealed.parquet")
     assert duckdb.sql(f"SELECT * FROM '{tmp_path}/sealed.parquet'").fetchall() == []
+
+
+@pytest.mark.parametrize("compress", [history.compress, zlib.compress], ids=["default", "fallback"])
+def test_a_sealed_file_is_compressed_and_readable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compress: Callable[..., bytes]
+) -> None:
+    monkeypatch.setattr(history, "compress", compress)
+    source, target = tmp_path / "lines.tsv", tmp_path / "lines.parquet"
+    changes = [(revision, f"row {revision} " * 20) for revision in range(1, 2_001)]
+    source.write_text("".join(f"{revision}\t0\tkv\tkey\t\t{new}\n" for revision, new in changes))
+    history.seal_lines(str(source), str(target))
+    sealed = target.read_bytes()
+    assert len(sealed) < source.stat().st_size // 4
+    assert first_and_last(lambda offset, size: sealed[offset : offset + size], len(sealed)) == (1, 2_000)
+    with duckdb.connect(config={"threads": 1}) as reader:
+        assert reader.execute("SELECT revision, new FROM read_parquet(?)", [str(target)]).fetchall() == changes
