@@ -40,6 +40,7 @@ from tauraft.cli.watching import (
     state_line,
     watch_table,
 )
+from tauraft.util.elapsed import how_long_since
 from tauraft.util.user_input import decode_text
 
 __all__ = [
@@ -47,5 +48,5 @@ __all__ = [
     "fetch_by_name", "fetch_rows", "follow_watch", "format_table", "paginated", "pass_client", "pass_target",
     "print_error", "print_notice", "require_leader_option", "row_lines", "run_while_held", "since_option", "state_line",
     "to_json", "watch_table", "long_running", "http_options", "Reader", "paginated_reader", "make_stdout_private",
-    "decode_text", "read_time",
+    "decode_text", "read_time", "how_long_since",
 ]  # fmt: skip

@@ -98,7 +98,7 @@ def fetch_all(fetch: Fetch[T], limit: int | None = None, cursor: str = "") -> tu
     return found, after
 
 
-def fetch_rows(client: Client, table: str, **options: Any) -> Fetch[Mapping[str, Any]]:
+def fetch_rows(client: Client | Reader, table: str, **options: Any) -> Fetch[Mapping[str, Any]]:
     """Return a ``Fetch`` for the rows of a table. ``table`` and ``options`` are passed to ``client.browse``."""
 
     def fetch(cursor: str, most: int) -> tuple[Sequence[Mapping[str, Any]], str | None]:

@@ -23,13 +23,14 @@ from tauraft.client.watch import Frame, State, watch_request
 from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.engine.processes import job_process
 from tauraft.facade.background import AsyncBackground
+from tauraft.facade.browse_calls import browse_arguments, browsed_page
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.engine_tenure import EngineTenure
 from tauraft.facade.sigterm import AsyncSigtermGuard
 from tauraft.facade.sql_calls import check_aware, sql_arguments, sql_rows
 from tauraft.facade.status import member_of, status_of
 from tauraft.fsm import Command, Query, TableName
-from tauraft.fsm.checks import check_count, check_revision
+from tauraft.fsm.checks import check_revision
 from tauraft.fsm.declarations.misuse import misplaced_arguments
 from tauraft.handle import (
     ApplicationPhase,
@@ -48,8 +49,6 @@ from tauraft.handle import (
     check_ttl,
     despite_lost_holds,
 )
-from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
-from tauraft.protocol.sql_values import argument_to_wire, unpack_rows
 from tauraft.protocol.system import Barrier
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
 from tauraft.util.names import is_bundled
@@ -930,19 +929,10 @@ class AsyncPrimitives(AsyncWith):
         """
         as_bytes(table, "table")  # refuses text that cannot be encoded as UTF-8
         as_bytes(prefix, "prefix")
-        arguments = {
-            "table": table,
-            "under": argument_to_wire(tuple(under), "under"),
-            "prefix": prefix,
-            "limit": check_count(limit, "limit", MAX_BROWSED_ROWS),
-            "reverse": reverse,
-            "longest": None if longest is None else check_count(longest, "longest", MAX_ROW_BYTES),
-            "cursor": _cursor_bytes(cursor),
-        }
-        told = await self._caller.call("browse", arguments, None)
-        rows = (row for chunk in told["chunks"] for row in unpack_rows(chunk))
-        items = tuple(dict(zip(told["columns"], row, strict=True)) for row in rows)
-        return Page(items, told["revision"], None if told["cursor"] is None else told["cursor"].hex())
+        arguments = browse_arguments(
+            table, under=under, prefix=prefix, limit=limit, reverse=reverse, longest=longest, cursor=cursor
+        )
+        return browsed_page(await self._caller.call("browse", arguments, None))
 
     async def status(self) -> Status:
         """Return what the connected replica knows about itself and its cluster."""
@@ -1023,12 +1013,3 @@ def _check_moment(time: datetime | None, revision: int | None) -> datetime | int
     if not isinstance(time, datetime):
         raise TypeError(f"as_of takes a datetime, not {type(time).__name__}; pass a revision as revision=")
     return check_aware(time, "time")
-
-
-def _cursor_bytes(cursor: str | None) -> bytes | None:
-    try:
-        return None if cursor is None else bytes.fromhex(cursor)
-    except ValueError:
-        raise errors.InvalidArgument(
-            f"{cursor!r:.50} is not a cursor that `browse` returned", option="cursor"
-        ) from None

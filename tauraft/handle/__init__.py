@@ -25,8 +25,6 @@ The ``check_`` functions validate arguments before anything is sent. They raise 
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 from tauraft.client.watch import Frame, RowChange, State
 from tauraft.config.django_tests import is_in_django_tests
 from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, is_lazy, must_have_run
@@ -73,6 +71,7 @@ from tauraft.handle.tenure import Tenure
 from tauraft.handle.transactions import DatabaseTransaction as DatabaseTransaction  # only for the bundled hooks
 from tauraft.handle.watches import AsyncWatch, Watch
 from tauraft.types import as_seconds
+from tauraft.util.elapsed import how_long_since
 from tauraft.util.user_input import clean as clean_text, seconds as parse_seconds
 
 __all__ = [
@@ -85,12 +84,3 @@ __all__ = [
     "parse_seconds", "Acquisitions", "Supervisor", "despite_lost_holds", "ApplicationPhase", "ApplicationWork",
     "AsyncApplicationWork", "is_lazy", "is_in_django_tests",
 ]  # fmt: skip
-
-
-def how_long_since(instant: datetime) -> str:
-    """Format the time since ``instant`` by this machine's wall clock, as "7 s", "4 m", "3 h" or "2 d"."""
-    seconds = max(0, int((datetime.now(UTC) - instant).total_seconds()))
-    for unit, size in (("d", 86_400), ("h", 3_600), ("m", 60)):
-        if seconds >= size:
-            return f"{seconds // size} {unit}"
-    return f"{seconds} s"

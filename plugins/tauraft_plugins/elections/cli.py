@@ -15,6 +15,7 @@ from tauraft.cli import (
     Seconds,
     Target,
     bytes_to_json,
+    how_long_since,
     paginated_reader,
     pass_client,
     pass_target,
@@ -70,11 +71,16 @@ def run(
 
 @election.command()
 @click.argument("name")
-@pass_client
-def info(client: Client, name: str) -> Output:
+@pass_target
+def info(target: Target, name: str) -> int:
     """Show the leader and the candidates of the election NAME. Exits with 1 if there is no leader."""
-    found = client.election(name).info()
-    return shown(found), in_words(found), int(found.leader is None)
+    from tauraft.fsm.checks import check_name
+    from tauraft_primitives.elections.messages import AskElection
+
+    with target.reader() as reader:
+        found = reader.query(AskElection(check_name(name), with_delays=True))
+    target.show(shown(found), in_words(found))
+    return int(found.leader is None)
 
 
 @election.command("end-delay")
@@ -136,8 +142,6 @@ def leader_shown(leader: Leader | None) -> dict[str, Any] | None:
 
 
 def in_words(info: ElectionInfo) -> str:
-    from tauraft.handle import how_long_since
-
     standing = f"; {len(info.candidates)} waiting" if info.candidates else ""
     if info.delayed_until is not None:
         until = f"{info.delayed_until:%Y-%m-%d %H:%M:%S} UTC"

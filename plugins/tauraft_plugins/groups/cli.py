@@ -15,6 +15,7 @@ from tauraft.cli import (
     Seconds,
     Target,
     bytes_to_json,
+    how_long_since,
     paginated_reader,
     pass_client,
     pass_target,
@@ -66,7 +67,7 @@ def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, m
 @paginated_reader
 def members(reader: Reader, name: str) -> Listing[GroupMember]:
     """List the members of the group NAME, with their metadata."""
-    from tauraft.handle import check_name
+    from tauraft.fsm.checks import check_name
     from tauraft_primitives.groups.messages import ListMembers
 
     check_name(name)
@@ -149,8 +150,6 @@ def shown(member: GroupMember) -> dict[str, Any]:
 
 
 def in_words(member: GroupMember) -> str:
-    from tauraft.handle import how_long_since
-
     said = f" ({member.metadata.decode(errors='replace')!r})" if member.metadata else ""
     return f"{member.id}: {member.owner} for {how_long_since(member.since)}{said}, token {member.token}"
 

@@ -16,6 +16,7 @@ from tauraft.cli import (
     Seconds,
     Target,
     fetch_by_name,
+    how_long_since,
     paginated_reader,
     pass_client,
     pass_target,
@@ -67,15 +68,19 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
 
 @lock.command()
 @click.argument("name")
-@pass_client
-def info(client: Client, name: str) -> Output:
+@pass_target
+def info(target: Target, name: str) -> None:
     """Show who holds the lock NAME, since when, and who is waiting."""
-    found = _lock(client, name).info()
+    from tauraft.fsm.checks import check_name
+    from tauraft_primitives.locks.messages import Info
+
+    with target.reader() as reader:
+        found = reader.query(Info(check_name(name), with_delays=True))
     lines = [in_words(found)]
     if found.last_break is not None:
         last = found.last_break
         lines.append(f"last broken {last.at:%Y-%m-%d %H:%M:%S} UTC by {last.by} ({last.reason!r})")
-    return to_json(found), "\n".join(lines)
+    target.show(to_json(found), "\n".join(lines))
 
 
 @lock.command("list")
@@ -163,7 +168,6 @@ def watch(target: Target, name: str, since: int | None, require_leader: bool) ->
 @pass_client
 def explain(client: Client, name: str) -> Output:
     """Show who holds the lock NAME, who is waiting and for how long, and what will free it."""
-    from tauraft.handle import how_long_since
     from tauraft_primitives.locks.messages import ExplainLock
 
     found = client.query(ExplainLock(name, with_delays=True))
@@ -198,8 +202,6 @@ def _lock(client: Client, name: str, reason: str | None = None) -> Lock:
 
 
 def in_words(info: LockInfo) -> str:
-    from tauraft.handle import how_long_since
-
     waiting = f"; {len(info.waiters)} waiting" if info.waiters else ""
     if info.delayed_until is not None:
         lost = f"{info.lost_by or 'its holder'} lost it"

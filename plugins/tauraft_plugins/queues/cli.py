@@ -14,11 +14,12 @@ from tauraft.cli import (
     Line,
     Listing,
     Output,
+    Reader,
     Seconds,
     Target,
     bytes_to_json,
     fetch_rows,
-    paginated,
+    paginated_reader,
     pass_client,
     pass_target,
     read_time,
@@ -61,8 +62,8 @@ def put(client: Client, /, name: str, body: str, **options: Any) -> Output:
 
 
 @queue.command("list")
-@paginated
-def list_(client: Client) -> Listing[Mapping[str, Any]]:
+@paginated_reader
+def list_(reader: Reader) -> Listing[Mapping[str, Any]]:
     """List the queues that have items, with their counts."""
 
     def shown(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -72,7 +73,7 @@ def list_(client: Client) -> Listing[Mapping[str, Any]]:
         counts = ", ".join(f"{row[state]} {state}" for state in PRESENT)
         return f"{row['key']}: {counts}{'; paused' if row['is_paused'] else ''}"
 
-    return Listing("queues", fetch_rows(client, "tauraft_queues_queues"), shown, in_words, "no queue has items")
+    return Listing("queues", fetch_rows(reader, "tauraft_queues_queues"), shown, in_words, "no queue has items")
 
 
 @queue.command()

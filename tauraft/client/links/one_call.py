@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain, count
 from typing import Any, Final
@@ -89,6 +89,14 @@ class NodeConnection:
             raise answer
         return answer
 
+    def call(self, method: str, arguments: Mapping[str, Any], timeout_s: float) -> Any:
+        """Return the answer to a read-only administrative call, or raise its error, as ``query`` does."""
+        self._socket.settimeout(timeout_s)
+        answer = self._answer_to(Call(next(self._numbers), method, arguments))
+        if isinstance(answer, errors.TauraftError):
+            raise answer
+        return None if answer is None else msgpack.unpackb(answer, use_list=False)
+
     def request(self, request: Ask | Call) -> Response | Failed | None:
         """Send ``request``, and return its reply, or None if the node closes the connection."""
         self._socket.sendall(packed(encode(request)))
@@ -99,8 +107,11 @@ class NodeConnection:
         return None
 
     def _ask(self, payload: bytes, consistency: str) -> bytes | errors.TauraftError | None:
+        return self._answer_to(Ask(next(self._numbers), consistency, payload, 0))
+
+    def _answer_to(self, request: Ask | Call) -> bytes | errors.TauraftError | None:
         with suppress(*_FAILURES):
-            if (reply := self.request(Ask(next(self._numbers), consistency, payload, 0))) is not None:
+            if (reply := self.request(request)) is not None:
                 return reply.data if isinstance(reply, Response) else errors.decode(reply.error)
         return None
 
