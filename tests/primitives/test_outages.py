@@ -24,6 +24,7 @@ from tauraft_primitives.kv.messages import (
     DeleteRange,
     DescribeLease,
     Get,
+    GetMany,
     GrantLease,
     Items,
     Keys,
@@ -64,6 +65,7 @@ def test_reads_hide_thousands_of_overdue_keys() -> None:
     replica, _ = stopped_with_keys(5_000)
     assert len(replica.fsm(KeyValue).kv) > 4_000
     assert replica.query(Get("last")) is None
+    assert [value is None for value in replica.query(GetMany(("last", "m", "z")))] == [True, False, False]
     assert replica.query(Count()) == 2
     assert list(replica.query(Keys())) == ["m", "z"]
     assert [(one.key, one.expires_in) for one in replica.query(Items())] == [("m", 2 * HOUR_S), ("z", None)]

@@ -15,7 +15,7 @@ from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.server.service import command_service, pending_commands
 from tauraft.simulator.world import World, run_world
 from tauraft.testing import MemoryCluster, SimulatedCluster
-from tauraft_primitives.kv.messages import Count, Keys, Put
+from tauraft_primitives.kv.messages import Count, Get, GetMany, Keys, Put
 from tests.simulator.chaos.forced import gaps
 
 pytestmark = pytest.mark.untimed
@@ -146,8 +146,10 @@ def test_a_command_with_a_timeout_of_zero_waits_for_the_overdue_timers(monkeypat
         (Seats.reserve("over", 1), Seats.seats(), []),
         (Put("over", b"", 1), Count(""), 0),
         (Put("over", b"", 1), Keys(""), ()),
+        (Put("over", b"", 1), Get("over"), None),
+        (Put("over", b"", 1), GetMany(("over",)), (None,)),
     ],
-    ids=["plugin", "count", "keys"],
+    ids=["plugin", "count", "keys", "get", "get_many"],
 )
 def test_a_query_waits_for_a_late_entry_that_expires_its_data(write, read, expected):
     async def story(world, client):

@@ -134,7 +134,7 @@ async def test_only_reads_that_need_the_time_cause_entries_and_ten_a_second_at_m
     await client.submit(Put("timed", b"", ttl=100))
     assert leader.replica is not None
     raft, entries = leader.replica.raft, []
-    for queries in ([Get("plain"), Items(prefix="plain")], [Get("timed")]):
+    for queries in ([Get("plain"), Get("timed"), Items()], [ReadTime()]):
         await trio.sleep(0.5)
         before = raft.last_index
         with trio.move_on_after(2):

@@ -45,6 +45,7 @@ from tauraft_primitives.kv.messages import (
     Entry,
     Expire,
     Get,
+    GetMany,
     GrantLease,
     Items,
     Keys,
@@ -63,6 +64,7 @@ from tauraft_primitives.kv.messages import (
     Transacted,
     TransferLease,
     WriteBatch,
+    check_read_size,
 )
 
 MAX_PAGE = 10_000
@@ -200,7 +202,18 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             row = context.at(self.kv, query.at_revision).get(query.key)
         if row is None or _was_overdue(row, query.at_revision, context):
             return None
-        return _entry(query.key, row, context)
+        return _entries([(query.key, row)], context)[0]
+
+    @answers(GetMany)
+    def get_many(self, query: GetMany, context: QueryContext) -> tuple[bytes | None, ...]:
+        rows = [self.kv.get(key) for key in query.keys]
+        deadlines_ns = [row.expires_ns for row in rows if row is not None and row.expires_ns is not None]
+        # Below level 8, only the estimate makes the query wait for the timers that are due.
+        if deadlines_ns and min(deadlines_ns) <= context.estimate_clocks()[1]:
+            rows = [self._live(key, context) for key in query.keys]
+        values = tuple([None if row is None else row.value for row in rows])
+        check_read_size(sum(map(len, filter(None, values))))
+        return values
 
     @answers(Keys)
     def keys(self, query: Keys, context: QueryContext) -> Page[str]:
@@ -210,7 +223,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     @answers(Items)
     def items(self, query: Items, context: QueryContext) -> Page[Entry]:
         rows, revision, cursor = self._page(query, context)
-        return Page(tuple([_entry(key, row, context) for key, row in rows]), revision, cursor)
+        return Page(_entries(rows, context), revision, cursor)
 
     @answers(Sizes)
     def sizes(self, query: Sizes, context: QueryContext) -> Page[KeySize]:
@@ -218,14 +231,17 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         if not low.startswith(query.prefix):
             raise InvalidCommand("the cursor does not belong to this listing; start again without it")
         most = MAX_SIZES if query.limit is None else max(0, min(query.limit, MAX_SIZES))
-        sizes: list[KeySize] = []
+        rows: list[tuple[str, Row]] = []
+        cursor = None
         for examined, (key, row) in enumerate(self.kv.range(low, after_prefix(query.prefix))):
             is_overdue = _is_overdue(row, context)
-            if (examined - len(sizes) == MAX_SKIPPED) if is_overdue else (len(sizes) == most):
-                return Page(tuple(sizes), context.revision, key)
+            if (examined - len(rows) == MAX_SKIPPED) if is_overdue else (len(rows) == most):
+                cursor = key
+                break
             if not is_overdue:
-                sizes.append(KeySize(key, len(row.value), row.revision, _entry(key, row, context).expires_in))
-        return Page(tuple(sizes), context.revision, None)
+                rows.append((key, row))
+        sizes = [KeySize(one.key, len(one.value), one.revision, one.expires_in) for one in _entries(rows, context)]
+        return Page(tuple(sizes), context.revision, cursor)
 
     @answers(Count)
     def count(self, query: Count, context: QueryContext) -> int:
@@ -315,7 +331,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
 
     # Helpers.
 
-    def _live(self, key: str, context: Context) -> Row | None:
+    def _live(self, key: str, context: Context | QueryContext) -> Row | None:
         row = self.kv.get(key)
         return None if row is None or _is_overdue(row, context) else row
 
@@ -460,6 +476,15 @@ def _was_overdue(row: Row, revision: int | None, context: QueryContext) -> bool:
     return context.has_passed(row.expires_ns, at_revision=revision)
 
 
-def _entry(key: str, row: Row, context: QueryContext) -> Entry:
-    # Read the time only if the answer needs it, because a query that reads it may have to wait for a log entry.
-    return row.entry(key, 0 if row.expires_ns is None else context.data_ns)
+def _entries(rows: list[tuple[str, Row]], context: QueryContext) -> tuple[Entry, ...]:
+    """Return the entries of ``rows``, with an estimate of the time that each has left (SAFETY 52)."""
+    # Estimate the time only if the answer needs it, because the query may then have to wait for a due timer.
+    data_ns = context.estimate_clocks()[1] if any(row.expires_ns is not None for _, row in rows) else 0
+
+    def time_of(row: Row) -> int:
+        # An estimate must not declare a key expired.
+        if row.expires_ns is not None and row.expires_ns <= data_ns and not context.has_passed(row.expires_ns):
+            return row.expires_ns - 1
+        return data_ns
+
+    return tuple([row.entry(key, time_of(row)) for key, row in rows])

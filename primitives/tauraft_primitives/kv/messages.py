@@ -21,6 +21,7 @@ from tauraft.types import Page, Revision
 KV: Final = "tauraft.kv"
 MAX_NUMBER: Final = (1 << 63) - 1  # the largest revision or limit
 MAX_BATCH_WRITES: Final = 1_000
+MAX_READ_KEYS: Final = 1_000
 MAX_PARTS: Final = 1_000
 MIN_LEASE_TTL_S: Final = 0.5
 NANOSECONDS: Final = 1_000_000_000
@@ -33,8 +34,8 @@ LeaseTtl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_LEASE_TT
 class Entry:
     """A key with its value and metadata.
 
-    ``expires_in`` is the number of seconds until the key expires, or None if it has no ttl. ``version`` counts the
-    writes since the key was created.
+    ``expires_in`` is an estimate of the seconds until the key expires, or None if it has no ttl. ``version`` counts
+    the writes since the key was created.
     """
 
     key: str
@@ -365,6 +366,34 @@ class Get(Checked, Query[Entry | None], fsm=KV, touches="key"):
 
     key: Name
     at_revision: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class GetMany(Query[tuple[bytes | None, ...]], fsm=KV, level=8, touches=lambda query: query.keys):
+    """Return the value of each key, or None for a key that does not exist.
+
+    Raises ``TooLarge`` if the values total more than ``MAX_BATCH_BYTES``.
+    """
+
+    _authorized_as = Get.tag
+    keys: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if len(self.keys) > MAX_READ_KEYS:
+            raise TooLarge(
+                f"at most {MAX_READ_KEYS} keys can be read at once, got {len(self.keys)}; nothing was sent",
+                option="keys",
+            )
+        for key in self.keys:
+            check_name(key, "key")
+
+
+def check_read_size(size_bytes: int) -> None:
+    """Raise ``TooLarge`` if ``size_bytes`` of values are too much for one ``get_many``."""
+    if size_bytes > MAX_BATCH_BYTES:
+        raise TooLarge(
+            f"the values of these keys total more than {MAX_BATCH_BYTES} bytes; read fewer keys at once", option="keys"
+        )
 
 
 def _listed(query: Keys | Items | Sizes | Count) -> list[Prefix]:

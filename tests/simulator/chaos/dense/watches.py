@@ -62,6 +62,8 @@ class Watches(Subject):
                     self.require(values == values[:1] * 2, f"the pages of one listing have the pair {values}")
                     sizes = [size.size_bytes for size in await kv.sizes(f"{PREFIX}pair/")]
                     self.require(sizes == sizes[:1] * 2, f"the pair of keys has the sizes {sizes}")
+                    found = await kv.get_many(PAIR)
+                    self.require(found[PAIR[0]] == found[PAIR[1]], f"one read of the pair has the values {found}")
 
     async def inspect(self, cluster: AsyncClient) -> None:
         page = await cluster.kv.items(PREFIX)

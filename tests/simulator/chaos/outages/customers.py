@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from itertools import count
+from itertools import count, cycle
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -13,7 +13,7 @@ import trio
 from tauraft.errors import TauraftError
 from tauraft.limits import SECOND_NS
 from tauraft.simulator.world import SimulatedClient, World
-from tauraft_primitives.kv.messages import Keys, Put
+from tauraft_primitives.kv.messages import GetMany, Items, Keys, Put
 from tauraft_primitives.locks.messages import Acquire, ListLocks
 from tests.simulator.chaos.outages.plugins import Bookings, Payments, View
 from tests.simulator.chaos.outages.timeline import Moment, Timeline
@@ -26,6 +26,7 @@ DATA_HELD_BACK: Final = "a command saw a held-back data time"
 AHEAD: Final = "a command saw a time in the future"
 OVERDUE: Final = "something was read after its deadline"
 EXPIRED_EARLY: Final = "data expired early"
+WRONG_TIME_LEFT: Final = "a key's remaining time was wrong"
 ENDED_EARLY: Final = "a hold ended early"
 
 SESSION_TTL_S: Final = 600  # longer than the simulated time of a run
@@ -58,6 +59,7 @@ class Customers:
         self.is_idle = False
         self.clients: list[SimulatedClient] = []
         self._numbers = count()
+        self._key_reads = cycle((self._list_keys, self._list_entries, self._get_values))
         self._bookings: dict[str, Record] = {}
         self._keys: dict[str, Record] = {}
         self._locks: dict[str, Record] = {}
@@ -143,9 +145,30 @@ class Customers:
         self._judge(self._bookings, view.seats, sent, self._timeline.now(), view)
 
     async def read_keys(self, client: SimulatedClient, random: Random) -> None:
+        await next(self._key_reads)(client)
+
+    async def _list_keys(self, client: SimulatedClient) -> None:
         sent = self._timeline.now()
         page = await client.query(Keys("key-", limit=1_000), TIMEOUT_S)
         self._judge(self._keys, dict.fromkeys(page.items, 1), sent, self._timeline.now())
+
+    async def _get_values(self, client: SimulatedClient) -> None:
+        sent, records = self._timeline.now(), dict(self._keys)
+        values = await client.query(GetMany(tuple(records)), TIMEOUT_S)
+        found = {name: 1 for name, value in zip(records, values, strict=True) if value is not None}
+        self._judge(records, found, sent, self._timeline.now())
+
+    async def _list_entries(self, client: SimulatedClient) -> None:
+        timeline, sent, records = self._timeline, self._timeline.now(), dict(self._keys)
+        page = await client.query(Items("key-", limit=1_000), TIMEOUT_S)
+        answered = timeline.now()
+        self._judge(records, {entry.key: 1 for entry in page}, sent, answered)
+        for entry in page:
+            if (record := records.get(entry.key)) is not None:
+                assert entry.expires_in is not None
+                age_s, what = record.lifetime_s - entry.expires_in, f"the age of {entry.key}"
+                self._require(WRONG_TIME_LEFT, timeline.least_data_s(record.answered, sent) - age_s, what)
+                self._require(WRONG_TIME_LEFT, age_s - timeline.most_data_s(record.sent, answered), what)
 
     async def read_locks(self, client: SimulatedClient, random: Random) -> None:
         sent = self._timeline.now()
