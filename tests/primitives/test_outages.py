@@ -26,6 +26,7 @@ from tauraft_primitives.kv.messages import (
     Get,
     GetMany,
     GrantLease,
+    Increment,
     Items,
     Keys,
     Put,
@@ -83,6 +84,12 @@ def test_a_write_creates_an_overdue_key_anew() -> None:
     entry = replica.query(Get("last"))
     assert entry is not None
     assert (entry.value, entry.version, entry.created_revision, entry.expires_in) == (b"new", 1, result.revision, None)
+
+
+def test_an_increment_does_not_see_an_overdue_key() -> None:
+    replica, alice = stopped_with_keys()
+    assert "last" in replica.fsm(KeyValue).kv
+    assert alice.run(Increment("last")).value is None
 
 
 def test_conditions_and_deletions_do_not_see_an_overdue_key() -> None:

@@ -20,6 +20,7 @@ All pages of keys or entries are read at the revision of the first page, which i
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
@@ -34,6 +35,7 @@ from tauraft.records import dataclass
 from tauraft.types import Page
 from tauraft_primitives.kv.messages import (
     KV,
+    MAX_NUMBER,
     NANOSECONDS,
     AdoptLease,
     Compare,
@@ -47,6 +49,7 @@ from tauraft_primitives.kv.messages import (
     Get,
     GetMany,
     GrantLease,
+    Increment,
     Items,
     Keys,
     KeySize,
@@ -78,6 +81,7 @@ RENEWS_ONLY_TIMER = 5
 HIDES_OVERDUE = 8  # from this cluster level on, a key is missing after its deadline even if its timer has not fired
 # After so many overdue keys, a page ends early, and a count or the deletion of a range waits for their timers.
 MAX_SKIPPED = 20_000
+INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 LAST = "\U0010ffff"
 
 
@@ -142,6 +146,22 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             return None
         self._put(command.key, command.new, None, None, context)
         return context.revision
+
+    @applies(Increment)
+    def increment(self, command: Increment, context: Context) -> int | None:
+        key, prefix, suffix = command.key, command.prefix, command.suffix
+        if (row := self._live(key, context)) is None:
+            return None
+        digits = row.value[len(prefix) : len(row.value) - len(suffix)]
+        if not INTEGER.fullmatch(digits) or row.value != prefix + digits + suffix:
+            raise CompareFailed(
+                f"expected a decimal integer in the key {key!r}, but found another value; nothing changed"
+            )
+        total = int(digits) + command.amount
+        if abs(total) > MAX_NUMBER:
+            raise CompareFailed(f"the integer in the key {key!r} would need more than 64 bits; nothing changed")
+        self._put(key, b"%b%d%b" % (prefix, total, suffix), None, row.lease, context, keep_ttl=True)
+        return total
 
     @applies(Delete)
     def delete(self, command: Delete, context: Context) -> int:

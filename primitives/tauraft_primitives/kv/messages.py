@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Type
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Prefix, Query, TableName
-from tauraft.fsm.checks import Checked, Duration, Name, Value, check_name, check_seconds, check_value
+from tauraft.fsm.checks import Checked, Duration, Name, Value, check_count, check_name, check_seconds, check_value
 from tauraft.limits import MAX_BATCH_BYTES
 from tauraft.records import dataclass
 from tauraft.types import Page, Revision
@@ -22,6 +22,7 @@ KV: Final = "tauraft.kv"
 MAX_NUMBER: Final = (1 << 63) - 1  # the largest revision or limit
 MAX_BATCH_WRITES: Final = 1_000
 MAX_READ_KEYS: Final = 1_000
+MAX_AFFIX_BYTES: Final = 64
 MAX_PARTS: Final = 1_000
 MIN_LEASE_TTL_S: Final = 0.5
 NANOSECONDS: Final = 1_000_000_000
@@ -187,6 +188,21 @@ class CompareAndSet(Checked, Command[int | None], fsm=KV, touches="key"):
     key: Name
     expected: bytes | None
     new: Value
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Increment(Checked, Command[int | None], fsm=KV, level=8, touches="key"):
+    """Add ``amount`` to the integer in a key, and return the sum, or None if the key does not exist.
+
+    The value must consist of ``prefix``, a decimal integer without leading zeros, and ``suffix``. The key keeps its
+    expiry and its lease. Raises ``CompareFailed`` if the value has another form, or the sum needs more than 64 bits.
+    """
+
+    _authorized_as = PutIf.tag  # which also writes a key and tells its value
+    key: Name
+    amount: Annotated[int, partial(check_count, most=MAX_NUMBER, least=-MAX_NUMBER)] = 1
+    prefix: Annotated[bytes, partial(check_value, most=MAX_AFFIX_BYTES)] = b""
+    suffix: Annotated[bytes, partial(check_value, most=MAX_AFFIX_BYTES)] = b""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -51,6 +51,7 @@ def keys(world: World) -> None:
     world.ask(kv.Items("key", 2, world.ask(kv.Keys("key", 1)).cursor))
     world.ask(kv.Sizes("key", 2, world.ask(kv.Sizes("key", 1)).cursor))
     world.ask(kv.Count(""))
+    assert world.run(me, kv.Increment("key", 0)) == 1
     assert world.ask(kv.GetMany(("key", "key/new"))) == (b"1", None)
     assert world.run(me, kv.Delete("key/a"))
     assert world.run(me, kv.DeleteRange("key/", "key0")) == 2

@@ -7,13 +7,15 @@ repeated or reordered event contradicts the copy. In the end, every copy must eq
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from random import Random
 from typing import Final
 
 import trio
 
 from tauraft import events
-from tauraft.commands import Put
+from tauraft.commands import Increment, Put
+from tauraft.errors import CompareFailed
 from tauraft.facade.cluster import AsyncClient
 from tauraft.handle import AsyncWatch
 from tauraft_primitives.kv.handle import AsyncKV, Batch
@@ -23,6 +25,8 @@ from tests.simulator.chaos.dense.scene import Scene, Subject
 PREFIX: Final = "watched/"
 PAIR: Final = ("watched/pair/a", "watched/pair/b")  # these keys are only ever written together
 TTL_S: Final = 1.0
+COUNTER: Final = "counter"
+COUNTER_TTL_S: Final = 1e6  # longer than any run
 
 
 class Watches(Subject):
@@ -32,10 +36,11 @@ class Watches(Subject):
     def __init__(self, scene: Scene) -> None:
         super().__init__(scene)
         self._copies: dict[AsyncClient, dict[str, int]] = {}
+        self._totals: set[int] = set()
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         kv, key, value = cluster.kv, f"{PREFIX}{random.randrange(4)}", self.scene.unique("value")
-        match random.choice(("put", "expiring", "cas", "delete", "batch", "transaction", "list")):
+        match random.choice(("put", "expiring", "cas", "delete", "batch", "transaction", "increment", "list")):
             case "put":
                 revision = await kv.put(key, value)
                 entry = await kv.get(key, consistency="stale")
@@ -53,6 +58,8 @@ class Watches(Subject):
                         batch.put(one, value)
             case "transaction":
                 await kv.transaction(then=[Put(one, value.encode()) for one in PAIR])
+            case "increment":
+                await self._increment(cluster)
             case _:
                 first = await kv.items(f"{PREFIX}pair/", limit=1)
                 if first.items:
@@ -64,6 +71,19 @@ class Watches(Subject):
                     self.require(sizes == sizes[:1] * 2, f"the pair of keys has the sizes {sizes}")
                     found = await kv.get_many(PAIR)
                     self.require(found[PAIR[0]] == found[PAIR[1]], f"one read of the pair has the values {found}")
+
+    async def _increment(self, cluster: AsyncClient) -> None:
+        least = max(self._totals, default=0)
+        total = await cluster.submit(Increment(COUNTER))
+        if total is None:
+            self.require(not least, "the counter was lost")
+            with suppress(CompareFailed):
+                await cluster.kv.put(COUNTER, "0", ttl=COUNTER_TTL_S, if_absent=True)
+            return
+        self.require(total > least and total not in self._totals, f"an increment after {least} returned {total}")
+        self._totals.add(total)
+        entry = await cluster.kv.get(COUNTER)
+        self.require(entry is not None and entry.expires_in is not None, "an increment removed the counter's expiry")
 
     async def inspect(self, cluster: AsyncClient) -> None:
         page = await cluster.kv.items(PREFIX)
