@@ -4,18 +4,24 @@
     storage = limits.storage.storage_from_string("tauraft:///app")
 
 Each hit is one command of the state machine in ``tauraft_integrations.windows``, which ships with tauraft. All three
-strategies of ``limits`` are supported.
+strategies of ``limits`` are supported. Once a moving or sliding window has refused a hit, a query answers further hits
+for as long as the window is certainly full, so a caller that keeps trying causes few writes (SAFETY 52).
 """
 
 from __future__ import annotations
 
 import time
+from contextlib import suppress
+from typing import Final
 
 from limits.storage.base import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
 import tauraft
 from tauraft_integrations.clusters import AnyCluster, check_address, cluster_at
 from tauraft_integrations.windows import Forget, Hit, Look
+
+MAX_REMEMBERED: Final = 10_000  # refused hits; forgetting one costs one more command
+DRIFT_MARGIN: Final = 1.03  # the cluster's clock may run 1 % faster than this host's
 
 
 class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
@@ -36,6 +42,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
                 "pass either an address like tauraft:///app or cluster=, but not both", option="uri"
             )
         self._uri, self._given = uri, cluster
+        self._refused: dict[Hit, float] = {}  # when the last command was sent for each hit that was refused
         if uri is not None:
             check_address(uri)  # report an invalid address now, because no connection is made until the first request
 
@@ -65,6 +72,23 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def clear(self, key: str) -> None:
         self._cluster.submit(Forget(key))
 
+    def _acquire(self, hit: Hit) -> bool:
+        """Count ``hit`` if its window has the capacity, and return whether it was counted."""
+        cluster = self._cluster
+        if (refused_s := self._refused.get(hit)) is not None:
+            with suppress(tauraft.Refused):  # an authorization hook may allow hits but no queries
+                seen = cluster.query(Look(hit.key, hit.kind))
+                if seen.refuses(hit, (cluster.now() - refused_s) * DRIFT_MARGIN):
+                    return False
+        sent_s = cluster.now()
+        if cluster.submit(hit) is not None:
+            self._refused.pop(hit, None)
+            return True
+        if len(self._refused) >= MAX_REMEMBERED:
+            self._refused.clear()
+        self._refused[hit] = sent_s
+        return False
+
     # ---- fixed windows ----
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:
@@ -81,7 +105,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     # ---- moving windows ----
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._cluster.submit(Hit(key, "moving", expiry, amount, limit)) is not None
+        return self._acquire(Hit(key, "moving", expiry, amount, limit))
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         seen = self._cluster.query(Look(key, "moving"))
@@ -90,7 +114,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     # ---- sliding windows ----
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._cluster.submit(Hit(key, "sliding", expiry, amount, limit)) is not None
+        return self._acquire(Hit(key, "sliding", expiry, amount, limit))
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         seen = self._cluster.query(Look(key, "sliding"))

@@ -30,6 +30,8 @@ WINDOWS: Final = "tauraft.windows"
 NANOSECONDS: Final = 1_000_000_000
 MAX_SECONDS: Final = 100 * 366 * 86_400.0
 RECOUNTS_ON_REFUSAL: Final = 5  # below this cluster level, the expired hits that a refused hit deletes keep counting
+# Below this cluster level, ``Look`` adds up the hits as older members do, because a transaction can carry it into the log.
+LOOKS_AT_COUNT: Final = 8
 
 Kind: TypeAlias = Literal["fixed", "sliding", "moving"]
 
@@ -85,6 +87,12 @@ class Seen:
     count: int = 0
     before: int = 0
     ends_in: float = 0.0
+
+    def refuses(self, hit: Hit, later_s: float) -> bool:
+        """Return whether this window is certain to refuse ``hit`` for the next ``later_s`` seconds, unless it is reset."""
+        left_s = self.ends_in - later_s
+        weight = math.floor(self.before * left_s / hit.seconds + self.count)
+        return left_s > 0 and hit.limit is not None and weight + hit.amount > hit.limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,18 +171,34 @@ class Windows(FSM, name=WINDOWS, version=1):
 
     @answers(Look)
     def look(self, query: Look, context: QueryContext) -> Seen:
-        window, now_ns = self.windows.get((query.key, query.kind)), context.data_ns
+        window = self.windows.get((query.key, query.kind))
         if window is None:
             return Seen()
+        _, now_ns = context.estimate_clocks()
+        if now_ns >= self._first_change_ns(query, window):
+            now_ns = context.data_ns  # only the committed time may lower a count (SAFETY 52)
         if query.kind == "moving":
-            counting = [(at, n) for (_, at), n in self.hits.under(query.key) if at > now_ns - window.length_ns]
-            if not counting:
-                return Seen()
-            return Seen(sum(n for _, n in counting), 0, (counting[0][0] + window.length_ns - now_ns) / NANOSECONDS)
+            return self._moving(query.key, window, now_ns, context.level)
         present = window.at(now_ns, query.kind)
         if present is None:
             return Seen()
         return Seen(present.count, present.before, (present.began_ns + present.length_ns - now_ns) / NANOSECONDS)
+
+    def _first_change_ns(self, query: Look, window: Window) -> int:
+        """Return the time from which some of a stored window's hits have expired or lost weight."""
+        if query.kind == "moving":
+            return next((at for (_, at), _ in self.hits.under(query.key)), window.began_ns) + window.length_ns
+        return window.began_ns + (0 if window.before else window.length_ns)
+
+    def _moving(self, key: str, window: Window, now_ns: int, level: int) -> Seen:
+        """Return the state of a moving window. From level 8 on, this visits only the expired hits and one more."""
+        expired, hits = 0, self.hits.under(key)
+        for (_, at_ns), amount in hits:
+            if (left_ns := at_ns + window.length_ns - now_ns) > 0:
+                count = window.count - expired if level >= LOOKS_AT_COUNT else amount + sum(n for _, n in hits)
+                return Seen(count, 0, left_ns / NANOSECONDS)
+            expired += amount
+        return Seen()
 
     def _still_counting(self, key: str, until_ns: int, window: Window | None) -> int:
         """Delete a moving window's hits up to the time ``until_ns``, and return how many remain."""

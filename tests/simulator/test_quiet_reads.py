@@ -10,6 +10,7 @@ import trio
 
 from tauraft.server.replica.proposing.proposer import Proposer
 from tauraft.simulator.world import SimulatedClient, World
+from tauraft_integrations.windows import Hit, Kind, Look
 from tauraft_primitives.kv.messages import Get, GetMany, Items, Put, Sizes
 
 pytestmark = pytest.mark.untimed
@@ -78,3 +79,16 @@ async def test_at_level_7_a_read_waits_for_a_late_expiry(world: World, read: Get
             await trio.sleep(1.5)
             nursery.start_soon(check)
             await trio.sleep(0.2)
+
+
+@pytest.mark.parametrize(("kind", "count"), [("moving", 1), ("sliding", 0)])
+@pytest.mark.simulation(seed=1)
+async def test_a_look_at_a_window_writes_an_entry_only_to_lower_a_count(world: World, kind: Kind, count: int) -> None:
+    client = await start(world, is_at_leader=False)
+    for _ in range(2):
+        await client.submit(Hit("ada", kind, 2))
+        await trio.sleep(0.8)
+    before = last_index(world)
+    assert ((await client.query(Look("ada", kind))).count, last_index(world)) == (2, before)
+    await trio.sleep(0.8)
+    assert ((await client.query(Look("ada", kind))).count, last_index(world)) == (count, before + 1)

@@ -64,4 +64,5 @@ def _slow_motion(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(
         "tauraft_integrations.limits.Hit", lambda key, kind, seconds, *rest: Hit(key, kind, seconds * slowdown, *rest)
     )
-    monkeypatch.setattr(TauraftStorage, "_cluster", SimpleNamespace(submit=cluster.submit, query=query))
+    slowed = SimpleNamespace(submit=cluster.submit, query=query, now=lambda: cluster.now() / slowdown)
+    monkeypatch.setattr(TauraftStorage, "_cluster", slowed)
