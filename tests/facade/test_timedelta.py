@@ -116,7 +116,7 @@ OBJECTS = {
 ARGUMENTS = {
     "a": Barrier(), "command": Barrier(), "query": Length("q"), "bodies": ["x"], "names": ["x"], "n": 1, "count": 1,
     "permits": 1, "spec": "@daily", "main": lambda term: None, "work": lambda turn: b"", "expected": None,
-    "started": 1e9, "renewal": None, "ttl": 5, "delay": 5,
+    "started": 1e9, "renewal": None, "ttl": 5, "delay": 5, "keys": ["x"],
 }  # fmt: skip
 # These methods close the client, cannot run in the simulator, or load DuckDB. They pass their timeout to the shared
 # validators.

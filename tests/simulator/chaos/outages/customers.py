@@ -59,7 +59,7 @@ class Customers:
         self.is_idle = False
         self.clients: list[SimulatedClient] = []
         self._numbers = count()
-        self._key_reads = cycle((self._list_keys, self._list_entries, self._get_values))
+        self._key_reads = cycle((self.read_names, self.read_entries, self.read_values))
         self._bookings: dict[str, Record] = {}
         self._keys: dict[str, Record] = {}
         self._locks: dict[str, Record] = {}
@@ -145,20 +145,20 @@ class Customers:
         self._judge(self._bookings, view.seats, sent, self._timeline.now(), view)
 
     async def read_keys(self, client: SimulatedClient, random: Random) -> None:
-        await next(self._key_reads)(client)
+        await next(self._key_reads)(client, random)
 
-    async def _list_keys(self, client: SimulatedClient) -> None:
+    async def read_names(self, client: SimulatedClient, random: Random) -> None:
         sent = self._timeline.now()
         page = await client.query(Keys("key-", limit=1_000), TIMEOUT_S)
         self._judge(self._keys, dict.fromkeys(page.items, 1), sent, self._timeline.now())
 
-    async def _get_values(self, client: SimulatedClient) -> None:
+    async def read_values(self, client: SimulatedClient, random: Random) -> None:
         sent, records = self._timeline.now(), dict(self._keys)
         values = await client.query(GetMany(tuple(records)), TIMEOUT_S)
         found = {name: 1 for name, value in zip(records, values, strict=True) if value is not None}
         self._judge(records, found, sent, self._timeline.now())
 
-    async def _list_entries(self, client: SimulatedClient) -> None:
+    async def read_entries(self, client: SimulatedClient, random: Random) -> None:
         timeline, sent, records = self._timeline, self._timeline.now(), dict(self._keys)
         page = await client.query(Items("key-", limit=1_000), TIMEOUT_S)
         answered = timeline.now()

@@ -93,6 +93,8 @@ class _Run:
         for _ in range(count):
             await self._play_round(self._random.choice(names))
             assert not customers.broken, f"{customers.broken}, after {', '.join(done)}"
+        await self._read_without_writers()
+        assert not customers.broken, f"{customers.broken}, in the quiet spell after {', '.join(done)}"
         reached = customers.reached
         trace = hashlib.sha256(repr((done, reached, trio.current_time())).encode()).hexdigest()
         return Outcome(reached["command judged"], 0, 0, tuple(done), trace, reached)
@@ -120,6 +122,13 @@ class _Run:
             await self._settle()
             await self._call_at_once(customers.reads + customers.writes)
         world.observe()
+
+    async def _read_without_writers(self) -> None:
+        """Read the keys when the last entry is old, so that their remaining time must be estimated (SAFETY 52)."""
+        self._customers.is_idle = True
+        for _ in range(2):
+            await trio.sleep(0.7)
+            await self._call(self._customers.read_entries, self._fork())
 
     async def _call_at_once(self, calls: Sequence[Call]) -> None:
         """Make each call within the time that a backlog of timers lasts."""
