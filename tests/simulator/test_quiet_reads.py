@@ -54,14 +54,22 @@ def proposing_nothing() -> AbstractContextManager[object]:
     return patch.object(Proposer, "propose", lambda proposer, is_settled: proposer.propose_nothing())
 
 
+@pytest.mark.parametrize(("read", "missing"), [(Get("key"), None), (GetMany(("key",)), (None,))], ids=["get", "many"])
+@at_each_role
 @pytest.mark.simulation(seed=1)
-async def test_a_key_has_time_left_until_its_expiry_is_committed(world: World) -> None:
-    client = await start(world, is_at_leader=True)
+async def test_a_key_is_missing_for_a_caller_that_has_slept_for_its_ttl(
+    world: World, is_at_leader: bool, read: Get | GetMany, missing: object
+) -> None:
+    async def check() -> None:
+        assert await client.query(read) == missing
+
+    client = await start(world, is_at_leader=is_at_leader)
     await client.submit(Put("key", b"", ttl=1))
-    with proposing_nothing():
-        await trio.sleep(1.02)
-        entry = await client.query(Get("key"))
-    assert entry is not None and entry.expires_in == 1e-9
+    async with trio.open_nursery() as nursery:
+        with proposing_nothing():
+            await trio.sleep(1)
+            nursery.start_soon(check)
+            await trio.sleep(0.05)
 
 
 @pytest.mark.parametrize(("read", "missing"), [(Get("key"), None), (GetMany(("key",)), (None,))], ids=["get", "many"])

@@ -148,8 +148,9 @@ def test_a_command_with_a_timeout_of_zero_waits_for_the_overdue_timers(monkeypat
         (Put("over", b"", 1), Keys(""), ()),
         (Put("over", b"", 1), Get("over"), None),
         (Put("over", b"", 1), GetMany(("over",)), (None,)),
+        (Put("over", b"", 0.08), GetMany(("over",)), (None,)),
     ],
-    ids=["plugin", "count", "keys", "get", "get_many"],
+    ids=["plugin", "count", "keys", "get", "get_many", "get_many within the read lag"],
 )
 def test_a_query_waits_for_a_late_entry_that_expires_its_data(write, read, expected):
     async def story(world, client):

@@ -228,9 +228,10 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     def get_many(self, query: GetMany, context: QueryContext) -> tuple[bytes | None, ...]:
         rows = [self.kv.get(key) for key in query.keys]
         deadlines_ns = [row.expires_ns for row in rows if row is not None and row.expires_ns is not None]
-        # Below level 8, only the estimate makes the query wait for the timers that are due.
-        if deadlines_ns and min(deadlines_ns) <= context.estimate_clocks()[1]:
-            rows = [self._live(key, context) for key in query.keys]
+        if deadlines_ns:
+            context.estimate_clocks()  # makes the query wait for the timers that are due, as ``get`` does
+            if context.has_passed(min(deadlines_ns)):
+                rows = [self._live(key, context) for key in query.keys]
         values = tuple([None if row is None else row.value for row in rows])
         check_read_size(sum(map(len, filter(None, values))))
         return values
@@ -500,11 +501,4 @@ def _entries(rows: list[tuple[str, Row]], context: QueryContext) -> tuple[Entry,
     """Return the entries of ``rows``, with an estimate of the time that each has left (SAFETY 52)."""
     # Estimate the time only if the answer needs it, because the query may then have to wait for a due timer.
     data_ns = context.estimate_clocks()[1] if any(row.expires_ns is not None for _, row in rows) else 0
-
-    def time_of(row: Row) -> int:
-        # An estimate must not declare a key expired.
-        if row.expires_ns is not None and row.expires_ns <= data_ns and not context.has_passed(row.expires_ns):
-            return row.expires_ns - 1
-        return data_ns
-
-    return tuple([row.entry(key, time_of(row)) for key, row in rows])
+    return tuple([row.entry(key, data_ns) for key, row in rows])

@@ -241,6 +241,8 @@ class Runner:
         deadline_ns = self._timers.next_shared_ns()
         if deadline_ns is not None and state.now_ns < deadline_ns <= state.now_ns + lag_ns:
             raise Behind(name, state.data_ns, deadline_ns)
+        if self._lanes.has_overdue_data(name, state.data_ns + lag_ns):
+            return None
         wall_deadline_ns = self._timers.next_deadlines_ns()[1]
         return None if wall_deadline_ns is not None and wall_deadline_ns <= state.wall_ns + lag_ns else lag_ns
 
