@@ -73,3 +73,17 @@ async def test_a_read_waits_for_a_late_entry_that_changes_the_item(world: World,
     stats = found[ReadStats]
     assert (stats.ready, stats.delayed, stats.claimed) == (0 if deadline == "ttl" else 1, 0, 0)
     assert found[Peek].info.state == ("expired" if deadline == "ttl" else "ready")
+
+
+@at_each_role
+async def test_stats_count_an_item_as_ready_for_a_caller_that_has_slept_for_its_delay(world: World, role: str) -> None:
+    async def check() -> None:
+        assert (await client.query(ReadStats("q"))).ready == 1
+
+    client = await connect(world, role)
+    await client.submit(Enqueue("q", b"", delay=0.06))  # the applied time stays within the read lag
+    async with trio.open_nursery() as nursery:
+        with patch.object(Proposer, "propose", lambda proposer, is_settled: proposer.propose_nothing()):
+            await trio.sleep(0.06)
+            nursery.start_soon(check)
+            await trio.sleep(0.05)

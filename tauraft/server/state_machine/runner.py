@@ -229,10 +229,11 @@ class Runner:
             raise Behind(name, self.required_data_ns, self.state.now_ns + self._query_lag_ns)
         return True
 
-    def estimate_lag_ns(self, name: str) -> int | None:
+    def estimate_lag_ns(self, name: str, *, needs_timers: bool) -> int | None:
         """Return how far the leader's clock is ahead of the applied time, or None if the query must use its own time.
 
         Raises ``Behind`` if that clock has reached a deadline on the cluster clock, such as a claim's (SAFETY 52).
+        With ``needs_timers``, so does a deadline of the plugin on the data clock.
         """
         if not self._query_estimates:
             return None
@@ -242,6 +243,8 @@ class Runner:
         if deadline_ns is not None and state.now_ns < deadline_ns <= state.now_ns + lag_ns:
             raise Behind(name, state.data_ns, deadline_ns)
         if self._lanes.has_overdue_data(name, state.data_ns + lag_ns):
+            if needs_timers:
+                raise Behind(name, state.data_ns + lag_ns, state.now_ns + lag_ns)
             return None
         wall_deadline_ns = self._timers.next_deadlines_ns()[1]
         return None if wall_deadline_ns is not None and wall_deadline_ns <= state.wall_ns + lag_ns else lag_ns

@@ -319,13 +319,14 @@ def needs_session(command: Message[Any] | type[Message[Any]]) -> Refused:
 class AnswerContext:
     """Implements ``tauraft.fsm.QueryContext`` for one query."""
 
-    __slots__ = ("_fsm", "_now_ns", "_runner", "_wall_ns")
+    __slots__ = ("_fsm", "_needs_timers", "_now_ns", "_runner", "_wall_ns")
 
     def __init__(self, runner: Runner, fsm: str, now_ns: int, wall_ns: int) -> None:
         self._runner = runner
         self._fsm = fsm
         self._now_ns = now_ns
         self._wall_ns = wall_ns
+        self._needs_timers = False  # whether the answer is right only after the plugin's due timers have fired
 
     @property
     def now_ns(self) -> int:
@@ -343,7 +344,7 @@ class AnswerContext:
         return self._runner.times_of_query(self._fsm, self._now_ns, self._wall_ns)[1]
 
     def estimate_clocks(self) -> tuple[int, int]:
-        lag_ns = self._runner.estimate_lag_ns(self._fsm)
+        lag_ns = self._runner.estimate_lag_ns(self._fsm, needs_timers=self._needs_timers)
         if lag_ns is None:
             return self.now_ns, self.data_ns
         now_ns = self._now_ns + lag_ns
@@ -362,6 +363,7 @@ class AnswerContext:
         return runner.confirm_overdue(self._fsm, partial(_is_overdue, runner, self._fsm, key))
 
     def wait_for_timers(self) -> None:
+        self._needs_timers = True
         self._runner.wait_for_timers(self._fsm)
 
     @property
