@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import subprocess
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -12,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.bench_cluster import Worker
+from benchmarks.peer_servers import SYNC_EACH_WRITE, redis_server, wait_until
 
 # A system takes the fields of a request to ``caller``, and returns the reply.
 System = Callable[..., dict[str, Any]]
 
 _CALLER = "benchmarks.versus_redis.caller"
-_START_TIMEOUT_S = 60
 _ROLE_ATTEMPTS = 5
 _PERSISTENCE = {
-    "Redis that syncs each write": ["--appendonly", "yes", "--appendfsync", "always"],
-    "Redis without persistence": ["--appendonly", "no"],
+    "Redis that syncs each write": SYNC_EACH_WRITE,
+    "Redis without persistence": ("--appendonly", "no"),
 }
 
 
@@ -42,7 +39,7 @@ def redis_systems(directory: Path) -> Iterator[dict[str, System]]:
     with ExitStack() as stack:
         systems: dict[str, System] = {}
         for number, (name, options) in enumerate(_PERSISTENCE.items()):
-            port = stack.enter_context(_redis_server(directory / f"redis-{number}", options))
+            port = stack.enter_context(redis_server(directory / f"redis-{number}", options))
             caller = stack.enter_context(closing(Worker(["redis", str(port)], str(directory), _CALLER)))
             systems[name] = caller.wait_until_ready().ask
         yield systems
@@ -56,7 +53,7 @@ def _members(directory: Path, count: int) -> Iterator[list[Worker]]:
         members = [stack.enter_context(closing(Worker(one, str(directory), _CALLER))) for one in arguments]
         for member in members:
             member.wait_until_ready()
-        _wait_until(lambda: members[0].ask(ask="state")["voters"] == count, f"the cluster did not get {count} voters")
+        wait_until(lambda: members[0].ask(ask="state")["voters"] == count, f"the cluster did not get {count} voters")
         yield members
 
 
@@ -72,34 +69,3 @@ def _ask_member(members: Sequence[Worker], should_lead: bool, **request: Any) ->
             if has_role(member):
                 return reply
     raise SystemExit("the leader changed during each measurement; run the benchmark on a machine with less load")
-
-
-@contextmanager
-def _redis_server(directory: Path, options: Sequence[str]) -> Iterator[int]:
-    """Run a Redis server on a free loopback port, and yield the port."""
-    directory.mkdir()
-    with socket.create_server(("127.0.0.1", 0)) as reserved:
-        port = reserved.getsockname()[1]
-    log = directory / "redis.log"
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", *options]
-    with log.open("wb") as output, subprocess.Popen(command, cwd=directory, stdout=output, stderr=output) as server:
-
-        def is_ready() -> bool:
-            # The log is read, and not the port tried, because another program may have taken the port meanwhile.
-            if server.poll() is not None:
-                raise SystemExit(f"redis-server exited with code {server.returncode}:\n{log.read_text()}")
-            return "Ready to accept connections" in log.read_text()
-
-        try:
-            _wait_until(is_ready, "redis-server did not start")
-            yield port
-        finally:
-            server.kill()
-
-
-def _wait_until(condition: Callable[[], bool], failure: str) -> None:
-    deadline_s = time.monotonic() + _START_TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline_s:
-            raise SystemExit(f"{failure} within {_START_TIMEOUT_S} s")
-        time.sleep(0.05)
