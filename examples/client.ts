@@ -1,4 +1,4 @@
-// A client of tauraft's JSON API, to copy into your project and adapt. It has no dependencies, and runs on Node.js 20 and
+// A client of tauraft's JSON API, to copy into your project and adapt. It has no dependencies, and runs on Node.js 26 and
 // later once it is compiled, for example with tsc or esbuild. docs/http/json-api.md explains the rules that it follows.
 //
 //     const cluster = new Client({ urls: ["https://db1:8080", "https://db2:8080", "https://db3:8080"], token });

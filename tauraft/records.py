@@ -21,9 +21,7 @@ from dataclasses import MISSING
 from functools import cache
 from reprlib import recursive_repr
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import TYPE_CHECKING, Any, dataclass_transform
 
 if TYPE_CHECKING:
     from dataclasses import dataclass as dataclass
@@ -34,7 +32,7 @@ else:
 
 
 @dataclass_transform(frozen_default=True)
-def transient(cls: type[T]) -> type[T]:
+def transient[T](cls: type[T]) -> type[T]:
     """Create a dataclass with slots whose immutability only the type checker enforces.
 
     Instances of a frozen dataclass take three times as long to create. Use this decorator for short-lived objects that
@@ -43,7 +41,7 @@ def transient(cls: type[T]) -> type[T]:
     return _record(cls, refuses_changes=False)
 
 
-def loads_old_pickles(cls: type[T]) -> type[T]:
+def loads_old_pickles[T](cls: type[T]) -> type[T]:
     """Let a standard dataclass with slots load the pickles of releases in which it had fewer fields.
 
     Put this above ``dataclass``. Without it, such a pickle loads, but reading a new field raises ``AttributeError``.
@@ -68,7 +66,7 @@ _MADE_HERE = {
 _GLOBALS = {"__builtins__": __builtins__, "assign": object.__setattr__}
 
 
-def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
+def _record[T](cls: type[T], refuses_changes: bool = True) -> type[T]:
     own = _own_fields(cls)
     if own is None:
         made = dataclasses.dataclass(frozen=True, slots=True)(cls)

@@ -1,4 +1,4 @@
-"""Unpacks the repository's own archives, also on Debian 12's Python 3.11.2, whose ``tarfile`` has no filters."""
+"""Unpacks the repository's own archives."""
 
 from __future__ import annotations
 
@@ -8,5 +8,4 @@ from pathlib import Path
 
 def extract(file: Path, directory: Path) -> None:
     with tarfile.open(file) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(directory)
+        archive.extractall(directory, filter="data")

@@ -18,13 +18,11 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
 import trio.testing
-
-T = TypeVar("T")
 
 on_both_backends = pytest.mark.usefixtures("backend")
 
@@ -55,7 +53,7 @@ def async_fixture(function: Callable[[], AsyncIterator[Any]]) -> Any:
     return pytest.fixture(fixture, name=function.__name__)
 
 
-def run_on_virtual_clock(story: Callable[[], Awaitable[T]], autojump_threshold: float = 0) -> T:
+def run_on_virtual_clock[T](story: Callable[[], Awaitable[T]], autojump_threshold: float = 0) -> T:
     """Run ``story`` as the marker ``virtual_clock`` does. Use this in a test that needs several event loops."""
     return trio.run(story, clock=trio.testing.MockClock(autojump_threshold=autojump_threshold))
 

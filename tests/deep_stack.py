@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def below(frames: int, run: Callable[[], T]) -> T:
+def below[T](frames: int, run: Callable[[], T]) -> T:
     """Call ``run`` with ``frames`` additional frames on the stack."""
     return run() if frames == 0 else below(frames - 1, run)

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import anyio
 
-T = TypeVar("T")
 
-
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T | None], reason: str = "", *, timeout_s: float = 30, every_s: float | None = None
 ) -> T:
     """Poll ``condition``, and return its first true result. Raise ``AssertionError`` after ``timeout_s``.
@@ -28,7 +25,7 @@ def wait_until(
     return found
 
 
-async def until(
+async def until[T](
     condition: Callable[[], T | None], reason: str = "", *, timeout_s: float = 20, every_s: float = 0.01
 ) -> T:
     """Like ``wait_until``, but on the clock of the running event loop, which may be a virtual one."""

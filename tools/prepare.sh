@@ -1,7 +1,7 @@
 #!/bin/sh
-# Checks the system requirements of a development environment. Only Python 3.11 to 3.15 with venv is required.
+# Checks the system requirements of a development environment. Only Python 3.13 to 3.15 with venv is required.
 #
-# Some tests also use py-libp2p. It needs Python 3.13 or earlier, and its dependency fastecdsa is built from source, with
+# Some tests also use py-libp2p. It needs Python 3.13, and its dependency fastecdsa is built from source, with
 # a C compiler and the headers of Python and GMP. If REQUIRE_LIBP2P is set, these are required too.
 #
 # On success, the script prints two lines on stdout: "with-libp2p" or "without-libp2p", and the path of the Python to
@@ -33,15 +33,15 @@ compiles() { # compiler, include directory, header
 # Add to $missing (a description) and to $packages (Debian package names).
 lacks() { missing="${missing:+$missing, }$1" packages="${packages:+$packages }$2"; }
 
-# Set $python and $version. The versions that py-libp2p supports come first.
+# Set $python and $version. The version that tauraft is developed on comes first.
 find_python() {
     python='' version=''
     # Prefer any Python that has venv to one that lacks it.
     for complete in yes no; do
-        for name in ${PYTHON:-python3.13 python3.12 python3.11 python3 python3.14 python3.15}; do
+        for name in ${PYTHON:-python3.15 python3.14 python3.13 python3}; do
             found=$(version_of "$name")
             case $found in
-            3.11 | 3.12 | 3.13) ;;
+            3.13) ;;
             3.14 | 3.15) [ -z "${REQUIRE_LIBP2P:-}" ] || continue ;;
             *) continue ;;
             esac
@@ -72,9 +72,9 @@ look() {
     missing='' packages=''
     find_python
     if [ -z "$python" ] && [ -n "${REQUIRE_LIBP2P:-}" ]; then
-        lacks 'Python 3.11, 3.12 or 3.13' 'python3 python3-venv python3-dev'
+        lacks 'Python 3.13' 'python3 python3-venv python3-dev'
     elif [ -z "$python" ]; then
-        lacks 'Python 3.11 to 3.15' 'python3 python3-venv'
+        lacks 'Python 3.13 to 3.15' 'python3 python3-venv'
     elif ! has_venv "$python"; then
         lacks "the venv module of Python $version" "python$version-venv"
     fi
@@ -92,15 +92,16 @@ if [ -n "$missing" ]; then
     if command -v apt-get >/dev/null 2>&1; then
         command="sudo apt-get install -y $packages"
     elif command -v dnf >/dev/null 2>&1; then
-        command="sudo dnf install -y python3.12${REQUIRE_LIBP2P:+ python3.12-devel gcc gmp-devel}"
+        command="sudo dnf install -y python3.13${REQUIRE_LIBP2P:+ python3.13-devel gcc gmp-devel}"
     elif [ "$(uname)" = Darwin ] && [ -n "${REQUIRE_LIBP2P:-}" ]; then
         command='xcode-select --install; brew install python@3.13 gmp && export CPPFLAGS=-I$(brew --prefix)/include LDFLAGS=-L$(brew --prefix)/lib'
     elif [ "$(uname)" = Darwin ]; then
-        command='brew install python@3.13'
+        command='brew install python@3.15'
     else
         command='install them with your package manager'
     fi
     say "Missing: $missing. To install: $command"
+    [ -n "$python" ] || say "If your system has no such Python, get one from python.org, uv or pyenv."
     exit 1
 fi
 

@@ -69,8 +69,7 @@ def keep(commit: str, soaked: str | None = None) -> Path:
     with tempfile.TemporaryDirectory() as directory:
         tree = Path(directory)
         with tarfile.open(fileobj=io.BytesIO(_git("archive", short))) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-            archive.extractall(tree)
+            archive.extractall(tree, filter="data")
         (place / "programs.tar.gz").write_bytes(_packed(tree))
         declare(tree, tree)
         path = os.environ | {"PYTHONPATH": os.pathsep.join([*(str(tree / folder) for folder in PACKAGES), str(ROOT)])}

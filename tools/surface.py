@@ -171,7 +171,7 @@ def _class(name: str, kind: type) -> Iterator[str]:
     if is_handle or getattr(kind, "_is_protocol", False):
         yield f"name {name}"  # programs receive instances of these classes, and never construct them
     elif issubclass(kind, Enum):
-        # From Python 3.12 on, an enum reports the signature ``(*values)``, although it accepts the same arguments.
+        # An enum reports the signature ``(*values)``, although it accepts the same arguments.
         yield f"call {name}{_parameters(type(kind).__call__, is_bound=True)}"
     else:
         yield f"call {name}{_parameters(kind)}"

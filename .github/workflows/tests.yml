@@ -22,12 +22,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {os: ubuntu-latest, python: "3.11", target: verify} # includes `make test`
-          - {os: ubuntu-latest, python: "3.12", target: test}
-          - {os: ubuntu-latest, python: "3.13", target: test}
+          - {os: ubuntu-latest, python: "3.15", target: verify} # includes `make test`
           - {os: ubuntu-latest, python: "3.14", target: test}
-          - {os: ubuntu-latest, python: "3.15", target: test}
-          - {os: macos-latest, python: "3.14", target: test}
+          - {os: ubuntu-latest, python: "3.13", target: test}
+          - {os: macos-latest, python: "3.15", target: test}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -37,7 +35,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - name: Require py-libp2p, so that its tests are not left out
-        if: matrix.target == 'verify'
+        if: matrix.python == '3.13'
         run: |
           sudo apt-get update
           sudo apt-get install --yes libgmp-dev

@@ -6,7 +6,7 @@
 #
 # An application that embeds tauraft does not need this image, because the application is itself a node.
 
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 # tauraft comes from this repository. Only its dependencies come from the package index.
 COPY pyproject.toml README.md LICENSE /src/
 COPY tauraft /src/tauraft
@@ -15,7 +15,7 @@ COPY primitives /src/primitives
 COPY integrations /src/integrations
 RUN python -m venv /opt/tauraft && /opt/tauraft/bin/pip install --no-cache-dir "/src[http]"
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/tauraft /opt/tauraft
 # Empty /etc/machine-id: volumes move between hosts, so a data directory must not be bound to one machine's id.
 RUN : > /etc/machine-id && useradd --uid 10001 tauraft && install -d -o tauraft -g tauraft -m 0700 /data

@@ -18,7 +18,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import SplitResult
 
 import tooz
@@ -29,7 +29,6 @@ from tauraft.types import as_seconds
 from tauraft.util.user_input import boolean
 from tauraft_integrations.clusters import START_S, Address, AnyCluster
 
-F = TypeVar("F", bound=Callable[..., Any])
 NO_TEXT: Final = "\ufffd"
 
 
@@ -48,7 +47,7 @@ def _bytes(name: str) -> bytes:
     return bytes.fromhex(name.removeprefix(NO_TEXT)) if name.startswith(NO_TEXT) else name.encode()
 
 
-def _translated(call: F) -> F:
+def _translated[F: Callable[..., Any]](call: F) -> F:
     """Decorate a method so that tauraft's errors are re-raised as the corresponding tooz errors."""
 
     @functools.wraps(call)
@@ -63,7 +62,7 @@ def _translated(call: F) -> F:
     return translate  # type: ignore[return-value]
 
 
-def _later(call: F) -> Callable[..., coordination.CoordinatorResult]:
+def _later[F: Callable[..., Any]](call: F) -> Callable[..., coordination.CoordinatorResult]:
     """Decorate a driver method so that it runs in the driver's executor and returns a tooz future."""
     translated = _translated(call)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field as field_of
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, TypeAlias, TypeVar
 
 import click
 
@@ -21,7 +21,6 @@ from tauraft.cli.target import Reader, Target, pass_target
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 ON_A_TERMINAL: Final = 100
@@ -48,17 +47,17 @@ class Listing(Generic[T]):
     others: Mapping[str, Any] = field_of(default_factory=dict)
 
 
-def paginated(function: Callable[Concatenate[Client, P], Listing[Any]]) -> Callable[..., int | None]:
+def paginated[**P](function: Callable[Concatenate[Client, P], Listing[Any]]) -> Callable[..., int | None]:
     """Like ``pass_client``, for a command that returns a ``Listing``. Adds the options ``--limit`` and ``--cursor``."""
     return _paginated(function, lambda target: target.client())
 
 
-def paginated_reader(function: Callable[Concatenate[Reader, P], Listing[Any]]) -> Callable[..., int | None]:
+def paginated_reader[**P](function: Callable[Concatenate[Reader, P], Listing[Any]]) -> Callable[..., int | None]:
     """Like ``paginated``, but pass the command a ``Reader`` instead of a client."""
     return _paginated(function, Target.reader)
 
 
-def _paginated(
+def _paginated[T, **P](
     function: Callable[Concatenate[T, P], Listing[Any]], connect: Callable[[Target], AbstractContextManager[T]]
 ) -> Callable[..., int | None]:
     @click.option(
@@ -86,7 +85,7 @@ def is_terminal() -> bool:
     return sys.stdout.isatty()
 
 
-def fetch_all(fetch: Fetch[T], limit: int | None = None, cursor: str = "") -> tuple[list[T], str | None]:
+def fetch_all[T](fetch: Fetch[T], limit: int | None = None, cursor: str = "") -> tuple[list[T], str | None]:
     """Read up to ``limit`` items after ``cursor``. Return them and the next cursor, which is None at the end."""
     found: list[T] = []
     after: str | None = cursor
@@ -108,7 +107,7 @@ def fetch_rows(client: Client | Reader, table: str, **options: Any) -> Fetch[Map
     return fetch
 
 
-def fetch_by_name(query: Callable[[str, int], Sequence[T]]) -> Fetch[T]:
+def fetch_by_name[T](query: Callable[[str, int], Sequence[T]]) -> Fetch[T]:
     """Return a ``Fetch`` for ``query(after, limit)``, which returns items sorted by their attribute ``name``."""
 
     def fetch(after: str, most: int) -> tuple[Sequence[T], str | None]:

@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,8 +17,6 @@ from tauraft.util import system
 
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client, Cluster
-
-C = TypeVar("C", bound="Cluster | Client")
 
 
 @contextmanager
@@ -58,7 +56,7 @@ def long_running(
 
 
 @contextmanager
-def closed_at_end(cluster: C) -> Iterator[C]:
+def closed_at_end[C: "Cluster | Client"](cluster: C) -> Iterator[C]:
     """Close ``cluster`` when the block exits. Raise ``Shutdown`` if its final backup fails, which sets the exit code."""
     try:
         yield cluster
@@ -89,7 +87,7 @@ def _cluster_object(target: Target, label: str, node_options: dict[str, Any]) ->
     from tauraft.storage.data_dir import is_held
 
     namespace = target.required_namespace()
-    common = target.keys() | ({} if is_set_outside("label") else {"label": label})
+    common: dict[str, Any] = target.keys() | ({} if is_set_outside("label") else {"label": label})
     if target.addresses:
         if any(node_options.values()):
             raise click.UsageError("--address makes this process a client, so it cannot have the options of a node")

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from tauraft.handle import Frame, State, Watch
 
 K = TypeVar("K")
-V = TypeVar("V")
-R = TypeVar("R")
 
 # One line of output: the object for --json, and the text for people.
 Line: TypeAlias = tuple[dict[str, Any], str]
@@ -41,7 +39,7 @@ require_leader_option = click.option(
 )
 
 
-def watch_table(
+def watch_table[K, V](
     target: Target,
     table: TableName[K, V],
     lines_of: Callable[[Frame[K, V] | State[K, V], bool], Iterable[Line]],
@@ -75,7 +73,7 @@ def watch_table(
             pass  # This is the normal way to end a watch.
 
 
-def follow_watch(watch: Watch[R], *, require_leader: bool = False) -> Iterator[R]:
+def follow_watch[R](watch: Watch[R], *, require_leader: bool = False) -> Iterator[R]:
     """Yield the events of a started watch. Print a notice on stderr when it is cut off, and again when it reconnects.
 
     With ``require_leader``, raise ``NoLeader`` when the watch is cut off.
@@ -98,7 +96,7 @@ def follow_watch(watch: Watch[R], *, require_leader: bool = False) -> Iterator[R
         yield from events
 
 
-def lines_by_revision(
+def lines_by_revision[K, V](
     watch: Iterable[Frame[K, V] | State[K, V]],
     lines_of: Callable[[Frame[K, V] | State[K, V], bool], Iterable[Line]],
     *,
@@ -124,7 +122,7 @@ def state_line(name: str, revision: int, is_resync: bool, present: dict[str, Any
     return line | present, f"{revision} {name}{RESYNC if is_resync else ''}: {words}"
 
 
-def row_lines(
+def row_lines[V](
     line_of: Callable[[int, V | None], Line], is_news: Callable[[V | None, V | None], bool] = operator.ne
 ) -> Callable[[Frame[K, V] | State[K, V], bool], Iterator[Line]]:
     """Return a function that formats the updates of a single key, for use with ``watch_table``.

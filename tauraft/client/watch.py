@@ -117,7 +117,7 @@ class WatchRequest:
         return WatchStart.STATE if self.with_state else WatchStart.NOW if self.since is None else WatchStart.REVISION
 
 
-def watch_request(
+def watch_request[K, V](
     table: TableName[K, V],
     *,
     key: K | None,

@@ -10,14 +10,12 @@ import os
 import sys
 from dataclasses import fields, replace
 from pathlib import PurePath
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tauraft.config import ClientOptions, ClusterOptions, NodeOptions
 from tauraft.config.sources import warn_of_ignored
 from tauraft.errors import InvalidOption
 from tauraft.util.user_input import clean
-
-Options = TypeVar("Options", ClusterOptions, NodeOptions)
 
 _WAY_OUT: Final = "set TAURAFT_STORAGE=segment if the tests are meant to use real nodes"
 # These options lead to stored data or to other nodes. A test that passes one of the first three may rely on it.
@@ -37,7 +35,7 @@ def is_in_django_tests() -> bool:
     return _runs_django_tests() and clean(os.environ.get("TAURAFT_STORAGE", "")) in ("", "memory")
 
 
-def options_to_open(options: Options) -> Options:
+def options_to_open[Options: (ClusterOptions, NodeOptions)](options: Options) -> Options:
     """Return ``options``, or in Django's tests those of a lone node in memory."""
     if options.storage == "memory" or not is_in_django_tests():
         return options

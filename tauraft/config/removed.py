@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tauraft.errors import InvalidOption
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _STEPS: Final = {"lease_reads": "delete it, because reads are linearizable by default and never use a leader lease"}
 
@@ -19,7 +17,7 @@ def refuse_if_removed(option: str, where: str) -> None:
         raise InvalidOption(f"{where}: this option no longer exists; {_STEPS[option]}", option=option)
 
 
-def refuses_removed_options(constructor: F) -> F:
+def refuses_removed_options[F: Callable[..., Any]](constructor: F) -> F:
     """Make a constructor explain a removed keyword argument, which its signature does not show."""
 
     @wraps(constructor)

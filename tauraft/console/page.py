@@ -164,7 +164,7 @@ class View:
             ]
         return [next(iter(await self._read(table, key, "", 1, reverse, longest)), None) for key in keys]
 
-    async def scan(self, table: str) -> AsyncGenerator[dict[str, Any], None]:
+    async def scan(self, table: str) -> AsyncGenerator[dict[str, Any]]:
         """Yield all rows of a table in key order, without truncating their values."""
         cursor: str | None = ""
         while cursor is not None:

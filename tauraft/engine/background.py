@@ -27,7 +27,7 @@ from datetime import timedelta
 from functools import lru_cache, partial
 from itertools import chain, islice, starmap
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.engine.failures import AsException, is_in_trio_task
 from tauraft.engine.running_blocks import despite_lost_holds
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     import anyio
     import trio
 
-R = TypeVar("R")
 
 _log: Final = get_logger("tauraft.background")
 _here: Final = threading.local()
@@ -335,7 +334,7 @@ async def _result_of(returned: Any) -> Any:
         del returned
 
 
-async def run_in_daemon_thread(work: Callable[[], R]) -> R:
+async def run_in_daemon_thread[R](work: Callable[[], R]) -> R:
     """Run a user's function from a caller's asyncio or trio loop, in a thread that cannot keep the process alive.
 
     A cancellation abandons the thread. The application's own use of worker threads cannot delay the call.
@@ -371,7 +370,7 @@ async def run_in_daemon_thread(work: Callable[[], R]) -> R:
         raised.clear()
 
 
-async def _run_beside_asyncio(work: Callable[[], R]) -> R:
+async def _run_beside_asyncio[R](work: Callable[[], R]) -> R:
     # Python joins the worker threads of asyncio and anyio before it calls any exit handler, so a function that hangs in
     # one of them would block the exit for ever.
     import asyncio
@@ -529,13 +528,10 @@ def _is_lazy_context_manager(value: object) -> bool:
 
 
 def _is_unstarted(value: object) -> bool:
-    """Return whether ``value`` is a generator that has not started running.
-
-    Python 3.11 does not expose the state of an async generator, so there every async generator counts as unstarted.
-    """
+    """Return whether ``value`` is a generator that has not started running."""
     if inspect.isgenerator(value):
         return _is_generator(value) and inspect.getgeneratorstate(value) == inspect.GEN_CREATED
-    return inspect.isasyncgen(value) and not getattr(value, "ag_suspended", False)
+    return inspect.isasyncgen(value) and not value.ag_suspended
 
 
 def close_connections() -> None:

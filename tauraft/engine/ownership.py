@@ -102,7 +102,7 @@ class RemembersCaller:
         return type(self.__wrapped__)
 
 
-async def _run_for(caller: int, call: Callable[[], Awaitable[T]]) -> T:
+async def _run_for[T](caller: int, call: Callable[[], Awaitable[T]]) -> T:
     here = task_number()
     _callers[here] = caller
     try:

@@ -10,13 +10,12 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
 from tauraft.engine.background import asyncio_loop_here
 from tauraft.engine.bridge.scopes import has_ended, scope_here
 
-H = TypeVar("H")
 HasBlock = Callable[[FrameType, object], bool]  # whether this frame is inside a ``with`` block of this hold
 
 # The latest hold on each lock that this context has acquired or inherited. A copy of a context can outlive it by far.
@@ -34,7 +33,7 @@ def note_acquired(key: Hashable, hold: object, has_block: HasBlock) -> None:
     _acquired.set({**acquired, key: ref(hold)})
 
 
-def own_holds(key: Hashable, newest: H | None) -> Iterator[H]:
+def own_holds[H](key: Hashable, newest: H | None) -> Iterator[H]:
     """Yield the holds that the caller may enter again, unless they are released. ``newest`` is the thread's latest.
 
     The context's hold comes first, so that a task still learns of its loss after another task has acquired the lock.

@@ -20,7 +20,6 @@ from tauraft import errors
 from tauraft.engine.background import AsyncTasks, Tasks
 
 E = TypeVar("E", bound=BaseException)
-F = TypeVar("F", bound=Callable[..., Any])
 
 IMMEDIATE_REFUSALS: Final = 16
 PAUSE_S: Final = 0.05
@@ -42,7 +41,7 @@ class Refusals:
         return error
 
 
-def paced(call: F) -> F:
+def paced[F: Callable[..., Any]](call: F) -> F:
     """Decorate a sync or async call that waits, so that it pauses before it raises a repeated refusal."""
 
     async def in_task(*args: Any, **kwargs: Any) -> Any:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import ifaddr
 import trio
@@ -19,14 +19,12 @@ from tauraft.util.addresses import is_name, place_at, split_address
 from tauraft.util.host_faults import ShortageLog
 from tauraft.util.logs import get_logger
 
-R = TypeVar("R")
-
 MOST_LOOK_UPS: Final = 8
 _FAMILIES: Final = {"dns": socket.AF_UNSPEC, "dns4": socket.AF_INET, "dns6": socket.AF_INET6}
 _threads: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("tauraft_look_ups")
 
 
-async def look_up(ask: Callable[[], R]) -> R:
+async def look_up[R](ask: Callable[[], R]) -> R:
     """Run the blocking lookup ``ask`` in a thread. On cancellation the thread continues and its result is discarded."""
     try:
         limiter = _threads.get()

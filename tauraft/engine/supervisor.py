@@ -442,7 +442,7 @@ def _fork(child: Callable[[], object], code: int) -> int:
     # Python warns about every fork in a process with threads, and tauraft always has threads. If warnings are errors,
     # Python 3.15 raises the warning after it has forked. Adding a filter makes Python repeat the application's own
     # warnings, so it is added only if another filter could take precedence.
-    if sys.version_info >= (3, 12) and getattr(warnings.filters and warnings.filters[0][3], "pattern", "") != __name__:
+    if getattr(warnings.filters and warnings.filters[0][3], "pattern", "") != __name__:
         warnings.filterwarnings("ignore", ".*use of fork", DeprecationWarning, __name__)
     with _signals_blocked():
         pid = os.fork()

@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -24,25 +24,23 @@ from tauraft.util.debuggers import hide_from_debuggers
 from tauraft.util.host_faults import RETRY_AFTER_S, ShortageLog
 from tauraft.util.logs import get_logger
 
-R = TypeVar("R")
-
 _shortages: Final = ShortageLog(get_logger("tauraft.engine"), "start a thread for background work")
 
 
-async def run_in_thread(work: Callable[[], R], *, abandon_on_cancel: bool = False, limiter: Any = None) -> R:
+async def run_in_thread[R](work: Callable[[], R], *, abandon_on_cancel: bool = False, limiter: Any = None) -> R:
     """Run tauraft's own ``work`` like ``trio.to_thread.run_sync``. It needs a token to use ``trio.from_thread``."""
     limiter = limiter or trio.to_thread.current_default_thread_limiter()
     run = partial(_run_hidden, abandon_on_cancel=abandon_on_cancel, limiter=limiter)
     return await run_when_possible(work, run, trio.sleep)
 
 
-async def run_in_debuggable_thread(work: Callable[[], R]) -> R:
+async def run_in_debuggable_thread[R](work: Callable[[], R]) -> R:
     """Run the application's code in a thread in which breakpoints work. A cancellation abandons the thread."""
     options: dict[str, Any] = {"abandon_on_cancel": True}
     return await run_when_possible(work, partial(trio.to_thread.run_sync, **options), trio.sleep)
 
 
-async def run_when_possible(
+async def run_when_possible[R](
     work: Callable[[], R], run: Callable[[Callable[[], R]], Awaitable[R]], sleep: Callable[[float], Awaitable[None]]
 ) -> R:
     """Return ``await run(work)``, where ``run`` uses a thread. Wait with ``sleep`` while no thread can be started."""
@@ -63,7 +61,7 @@ async def run_when_possible(
         await sleep(RETRY_AFTER_S)
 
 
-async def _run_hidden(work: Callable[[], R], *, abandon_on_cancel: bool, limiter: trio.CapacityLimiter) -> R:
+async def _run_hidden[R](work: Callable[[], R], *, abandon_on_cancel: bool, limiter: trio.CapacityLimiter) -> R:
     token, ended = trio.lowlevel.current_trio_token(), trio.Event()
     result: Future[R] = Future()
 

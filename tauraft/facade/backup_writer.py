@@ -70,7 +70,7 @@ class AsyncBackupWriter:
             self._receiver.close()
 
 
-def _receiver(file: str) -> Generator[None, bytes | None, None]:
+def _receiver(file: str) -> Generator[None, bytes | None]:
     """Write the chunks that are sent to this generator, until it gets None. Closing it earlier discards the file."""
     with _written(file) as out:
         while (chunk := (yield)) is not None:

@@ -27,7 +27,8 @@ def member_of(told: Mapping[str, Any]) -> Member:
 
 def stop_verdict_of(told: Mapping[str, Any]) -> StopVerdict:
     known = {field.name: told[field.name] for field in fields(StopVerdict)}
-    return StopVerdict(**known | {"away": tuple(told["away"]), "namespaces": tuple(told["namespaces"])})
+    known.update(away=tuple(told["away"]), namespaces=tuple(told["namespaces"]))
+    return StopVerdict(**known)
 
 
 def status_of(told: Mapping[str, Any]) -> Status:
@@ -44,4 +45,6 @@ def status_of(told: Mapping[str, Any]) -> Status:
 
 def quota_of(told: Mapping[str, Any]) -> Quota:
     tables = tuple(TableUsage(one["fsm"], one["table"], one["rows"], one["size_bytes"]) for one in told["tables"])
-    return Quota(**{field.name: told[field.name] for field in fields(Quota)} | {"tables": tables})
+    known = {field.name: told[field.name] for field in fields(Quota)}
+    known["tables"] = tables
+    return Quota(**known)

@@ -18,7 +18,7 @@ from dataclasses import fields
 from datetime import timedelta
 from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, NewType, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NewType, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm.declarations.hints import is_alias
@@ -27,7 +27,6 @@ from tauraft.limits import MAX_COMMAND_BYTES, MAX_DURATION_S, MAX_NAME_BYTES, MA
 from tauraft.types import as_seconds
 from tauraft.util.user_input import shown_number
 
-T = TypeVar("T")
 Check: TypeAlias = Callable[[Any, str], Any]
 
 
@@ -140,7 +139,7 @@ def check_value(value: bytes, option: str = "value", most: int = MAX_VALUE_BYTES
     return value
 
 
-def encode_batch(parts: Sequence[T], encode: Callable[[T], bytes], option: str) -> tuple[bytes, ...]:
+def encode_batch[T](parts: Sequence[T], encode: Callable[[T], bytes], option: str) -> tuple[bytes, ...]:
     """Encode the ``parts`` of one command. Raise ``TooLarge`` as soon as they cannot fit, without encoding the rest."""
     advice = "nothing was sent. Split them into smaller batches"
     if len(parts) > MAX_PARTS:

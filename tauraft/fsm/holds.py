@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, TypeAlias
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context
@@ -20,7 +20,6 @@ from tauraft.types import Owner
 
 __all__ = ["MAX_PRIORITY", "Grant", "IssuesTokens", "Priority", "QueuePosition", "WouldWait", "portion"]
 
-T = TypeVar("T")
 
 MAX_PRIORITY: Final = 1 << 31
 # The type of a waiter's priority in a ``Checked`` message.
@@ -101,7 +100,7 @@ class IssuesTokens:
         raise NotImplementedError
 
 
-def portion(held: Iterable[T], context: Context) -> tuple[list[T], bool]:
+def portion[T](held: Iterable[T], context: Context) -> tuple[list[T], bool]:
     """Return the next batch of items to release after a session has ended, and whether more items remain.
 
     A ``@session_ended`` handler releases the batch and returns the flag. If the flag is True, the handler is called

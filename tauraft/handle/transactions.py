@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import re
 import sys
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -43,7 +43,7 @@ _unhooked: Final = {
     "sqlalchemy.engine": "tauraft_integrations.databases.sqlalchemy",
 }
 _newest: Final[ContextVar[Use | None]] = ContextVar("tauraft_uses", default=None)
-_kept: Final[dict[Hashable, list[Ties]]] = {}  # the holds that only transactions still have, by the key of ``keep``
+_kept: Final[dict[object, list[Ties]]] = {}  # the holds that only transactions still have, by the key of ``keep``
 _numbers: Final = count(1)  # orders the beginnings of uses and transactions
 
 
@@ -91,7 +91,7 @@ def use_here(held: Held, use: Use | None) -> Use | None:
     return begin_use(held, use.ties)
 
 
-def kept_here(key: Hashable) -> list[Ties]:
+def kept_here(key: object) -> list[Ties]:
     """Return the holds with this ``key`` that the calling thread's transactions keep."""
     return [ties for ties in tuple(_kept.get(key, ())) if ties.is_kept_here] if _kept else []
 
@@ -167,7 +167,7 @@ class Ties:
         self.refusal: Callable[[], errors.TauraftError] | None = None
         self.is_undone = False  # a rollback has undone the work before the release
         # While the hold is kept, this has one item. The thread that pops it settles the hold or takes it again.
-        self._keeping: list[tuple[Hashable, Work]] = []
+        self._keeping: list[tuple[object, Work]] = []
 
     @property
     def held(self) -> Held:
@@ -193,7 +193,7 @@ class Ties:
             "the work. Commit inside the block, or make unrelated writes outside it"
         )
 
-    def keep(self, use: Use, held: Held, key: Hashable) -> None:
+    def keep(self, use: Use, held: Held, key: object) -> None:
         """End ``use``, and leave ``held`` to the tied transactions. ``kept_here(key)`` finds it until they end."""
         use.is_closed, use.ties = True, None
         self._held, self.is_undone = ref(held), False

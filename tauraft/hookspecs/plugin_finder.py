@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from tauraft import hookspecs
 from tauraft.errors import InvalidOption, PluginMissing, TauraftError
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from tauraft.fsm import FSM
 
-T = TypeVar("T")
 
 ENTRY_POINT_GROUP = "tauraft"
 # The bundled plugins. They are not looked up by entry point, because reading package metadata is slow, and because
@@ -154,7 +153,7 @@ def _ask_for_fsms(found: Plugins) -> Plugins:
     return found
 
 
-def call_each(
+def call_each[T](
     hook: str,
     use: Callable[[Callable[..., Any]], T],
     on_error: Callable[[TauraftError], object],
@@ -234,7 +233,7 @@ def described(error: BaseException) -> str:
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
-def list_of(kind: type[T], returned: object) -> list[T]:
+def list_of[T](kind: type[T], returned: object) -> list[T]:
     """Check that a hook returned instances of ``kind``, and return them as a list. None counts as no instances."""
     if returned is None:
         return []

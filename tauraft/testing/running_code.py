@@ -78,7 +78,7 @@ class _Actor:
         if not self.thread.is_alive() or self.runner is self.thread:
             return not self.thread.is_alive()
         if isinstance(self.runner, trio.lowlevel.Task):
-            return self.runner.coro.cr_frame is None  # type: ignore[attr-defined]
+            return self.runner.coro.cr_frame is None
         return bool(self.runner.done()) or not self.runner.get_loop().is_running()
 
     def stack(self) -> list[Call]:

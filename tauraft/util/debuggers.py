@@ -6,12 +6,8 @@ have the attributes below. It also ignores breakpoints in such a thread, so the 
 
 from __future__ import annotations
 
-from typing import TypeVar
 
-T = TypeVar("T")
-
-
-def hide_from_debuggers(thread: T) -> T:
+def hide_from_debuggers[T](thread: T) -> T:
     """Exempt a thread that has not started yet from being suspended, and return it."""
     # pydevd reads the first attribute if it uses ``sys.settrace``, and the second if it uses ``sys.monitoring``.
     vars(thread).update(pydev_do_not_trace=True, is_pydev_daemon_thread=True)

@@ -11,12 +11,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from tauraft.util import system
-
-S = TypeVar("S")  # a standard library or trio socket, or anything else with a ``detach()`` method
 
 _sockets: WeakSet[Any] = WeakSet()
 _calls: list[Callable[[], object]] = []
@@ -41,7 +39,7 @@ def notice() -> None:
         _begin_child()
 
 
-def keep_from_children(sock: S) -> S:
+def keep_from_children[S](sock: S) -> S:
     """Make every forked child close its copy of this socket. Call this where the socket is created.
 
     A child's copy would keep the connection open after this process dies, so the peer would not notice the death. A

@@ -99,8 +99,8 @@ else:
     fcntl = resource = None  # any module may import these, but may use them only after ``require_posix``
 
     O_NOFOLLOW: Final = 0
-    # This is QueryPerformanceCounter, which counts sleep and hibernation (SAFETY 17). ``time.monotonic`` advances in
-    # steps of 16 ms before Python 3.13. ``partial`` hides the clock from freezegun, which replaces module attributes.
+    # This is QueryPerformanceCounter, which counts sleep and hibernation (SAFETY 17). ``partial`` hides the clock from
+    # freezegun, which replaces module attributes.
     boottime_ns = monotonic_ns = partial(time.perf_counter_ns)
     yield_processor = partial(time.sleep, 0)
 

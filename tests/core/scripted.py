@@ -6,7 +6,7 @@ Use this when a test needs one exact order of messages. ``Network`` runs whole c
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from tauraft.core.membership import MembershipChange, Step, StepKind, encode_change
 from tauraft.core.messages import (
@@ -29,7 +29,6 @@ from tests.core.network import CLUSTER, Disk, Replica, members, voters
 A, B, C, D, E = members("abcde")
 THREE = voters("abc")
 TIMEOUT = 10  # the shortest election timeout, in ticks
-M = TypeVar("M", bound=Message)
 
 
 class Scripted(Replica):
@@ -123,7 +122,7 @@ def snapshot(index: Index, term: Term = 1) -> SnapshotMeta:
     return SnapshotMeta(index, term, THREE)
 
 
-def only(kind: type[M], messages: Iterable[Message], to: Member | None = None) -> list[M]:
+def only[M: Message](kind: type[M], messages: Iterable[Message], to: Member | None = None) -> list[M]:
     return [message for message in messages if isinstance(message, kind) and to in (None, message.to)]
 
 

@@ -13,7 +13,9 @@ from tests.examples.uwsgi_support import why_not
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.uwsgi] if name == "uwsgi" else []) for name in PLACES]
+)
 def test_a_server_that_is_reloaded_and_whose_workers_are_killed_does_each_job_once(name: str, tmp_path: Path) -> None:
     if name == "uwsgi" and why_not():
         pytest.skip(why_not())

@@ -18,6 +18,8 @@ import pytest
 
 from tests.examples.uwsgi_support import why_not
 
+pytestmark = pytest.mark.uwsgi
+
 PATIENCE_S = 90.0
 # If a thread of the master holds the GIL when uWSGI forks, the worker waits for the GIL forever, in uWSGI's own code.
 # The tests therefore give the engine time to become idle, and restart a server that does not answer.
@@ -137,7 +139,6 @@ def application(environ, start_response):
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 def test_a_terminated_worker_finishes_its_work_before_openssl_is_unloaded(tmp_path: Path) -> None:
-    """CI runs this with both Debian's and the current uWSGI, which order their exit handlers differently."""
     (tmp_path / "app.py").write_text(WORKING)
     done, log = tmp_path / "done", tmp_path / "log"
     with log.open("wb") as output:

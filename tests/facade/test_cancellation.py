@@ -40,7 +40,7 @@ class Stepped(Awaitable[None]):
         self._work = work
         self._at = at
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         step = 0
         to_send: Any = None
         error: BaseException | None = None

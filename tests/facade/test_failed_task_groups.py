@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from contextlib import ExitStack, asynccontextmanager, suppress
 
 import anyio
@@ -114,11 +113,7 @@ async def test_a_cancellation_during_a_backoff_is_the_blocks_own(depth):
             soon(cancel)
             await asyncio.sleep(30)
 
-    if sys.version_info >= (3, 11, 4):
-        assert await is_swallowed(body, depth)
-    else:  # ``except*`` wraps the cancellation in a group, as docs/reference/lost-holds.md says
-        with pytest.RaisesGroup(asyncio.CancelledError):
-            await is_swallowed(body, depth)
+    assert await is_swallowed(body, depth)
 
 
 async def test_a_cancellation_whose_cleanup_cancels_a_helper_is_the_blocks_own():

@@ -29,7 +29,7 @@ async def async_cluster() -> AsyncIterator[AsyncMemoryCluster]:
 
 
 async def in_a_helper_task(call: Callable[[], Awaitable[Any]]) -> None:
-    """Run ``call`` in a separate task, as ``asyncio.shield`` does, and as ``asyncio.wait_for`` does in Python 3.11."""
+    """Run ``call`` in a separate task, as ``asyncio.shield`` does."""
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(call)
 

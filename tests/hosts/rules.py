@@ -6,7 +6,7 @@ They are described on the pages "Deployments" and "Pod Lifecycle" of its documen
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 FIRST_BACK_OFF_S: Final = 10.0
 LONGEST_BACK_OFF_S: Final = 300.0
@@ -17,10 +17,7 @@ class Probed(Protocol):
     is_ready: bool
 
 
-P = TypeVar("P", bound=Probed)
-
-
-def next_move(
+def next_move[P: Probed](
     new: Sequence[P], old: Sequence[P], *, replicas: int, max_surge: int, max_unavailable: int
 ) -> tuple[int, list[P]]:
     """Return how many pods to start, and which to delete.
@@ -44,5 +41,5 @@ def back_off_s(previous_s: float | None, ran_s: float) -> float:
     return min(max(FIRST_BACK_OFF_S, 2 * previous_s), LONGEST_BACK_OFF_S)
 
 
-def _unready_first(pods: Sequence[P]) -> list[P]:
+def _unready_first[P: Probed](pods: Sequence[P]) -> list[P]:
     return sorted(pods, key=lambda pod: pod.is_ready)

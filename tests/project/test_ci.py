@@ -24,9 +24,11 @@ ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script needs util-linux")
 
 # The stub logs its command line, and fails if that contains $FAILING. As uv, it creates environments of stubs.
+# As Python, it satisfies tools/prepare.sh.
 # As pytest, it writes a report, which lists the reports that it has found in $PASSED_TESTS.
 STUB = r"""#!/bin/sh
 line=$(echo "$0 $*" | sed "s#$TMPDIR/[^/]*#WORK#g")
+case "$2" in *version_info*) echo 3.13 && exit ;; *ensurepip* | *sysconfig*) exit ;; esac
 echo "$line" >>"$LOG"
 for option in "$@" $PYTEST_ADDOPTS; do
     case $option in --junitxml=*) { [ -z "$PASSED_TESTS" ] || ls "$PASSED_TESTS/"; } >"${option#*=}" ;; esac
@@ -47,7 +49,7 @@ COPIED = (
     "tests/project/wheel_check.py", "tools/prepare.sh",
 )  # fmt: skip
 # As another user than root, the script installs nothing. With the real chrt, a busy machine would starve the stubs.
-SILENT = {"bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": ""}
+SILENT = {"bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": "", "bin/cc": "cat >/dev/null"}
 # A call of pytest with any other argument might leave tests out, so it does not count as running a tier.
 WHOLE_RUN = re.compile(
     r"\.venv/bin/pytest(?: -q| -n \d| --dist \w+| --durations \d+| --junitxml=\S+| -m ([a-z ()]+?))+"

@@ -38,7 +38,7 @@ class Machine:
         file.write_text(text, encoding="utf-8")
         file.chmod(0o755)
 
-    def put_python(self, name: str, *, version: str = "3.11", has_venv: bool = True) -> None:
+    def put_python(self, name: str, *, version: str = "3.13", has_venv: bool = True) -> None:
         venv = "exit 0" if has_venv else "exit 1"
         self.put(
             name,
@@ -84,19 +84,21 @@ def test_prepare_prints_no_warning_when_all_requirements_are_met(machine: Machin
 
 
 def test_a_broken_python_shim_is_skipped(machine: Machine) -> None:
-    machine.put("python3.13", SHIM)
+    machine.put("python3.15", SHIM)
     assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3\n"
 
 
 def test_a_python_with_venv_is_preferred_to_a_newer_one_without(machine: Machine) -> None:
-    machine.put_python("python3.13", version="3.13", has_venv=False)
-    machine.put_python("python3.12", version="3.12")
-    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3.12\n"
+    machine.put_python("python3.15", version="3.15", has_venv=False)
+    machine.put_python("python3.13", version="3.13")
+    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3.13\n"
 
 
-def test_a_python_that_py_libp2p_supports_is_preferred(machine: Machine) -> None:
+def test_the_newest_python_is_preferred_unless_py_libp2p_is_required(machine: Machine) -> None:
     machine.put_python("python3.14", version="3.14")
-    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3\n"
+    machine.put_python("python3.15", version="3.15")
+    assert machine.prepare().stdout == f"without-libp2p\n{machine.directory}/python3.15\n"
+    assert machine.prepare(requires_libp2p=True).stdout == f"with-libp2p\n{machine.directory}/python3\n"
 
 
 @pytest.mark.parametrize("version", ["3.14", "3.15"])
@@ -115,21 +117,25 @@ def test_without_build_tools_py_libp2p_is_left_out_and_nothing_is_installed(mach
     assert finished.stdout == f"without-libp2p\n{machine.directory}/python3\n"
 
 
-@pytest.mark.parametrize("version", ["3.10", "3.16"])
+@pytest.mark.parametrize("version", ["3.12", "3.16"])
 def test_an_unsupported_python_is_refused(machine: Machine, version: str) -> None:
     machine.put_python("python3", version=version)
     finished = machine.prepare()
     assert finished.returncode == 1
-    assert finished.stderr == "Missing: Python 3.11 to 3.15. To install: sudo apt-get install -y python3 python3-venv\n"
+    assert finished.stderr == (
+        "Missing: Python 3.13 to 3.15. To install: sudo apt-get install -y python3 python3-venv\n"
+        "If your system has no such Python, get one from python.org, uv or pyenv.\n"
+    )
 
 
-@pytest.mark.parametrize("version", ["3.10", "3.14"])
+@pytest.mark.parametrize("version", ["3.12", "3.14"])
 def test_a_python_without_py_libp2p_is_refused_if_that_is_required(machine: Machine, version: str) -> None:
     machine.put_python("python3", version=version)
     finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 1
     assert finished.stderr == (
-        "Missing: Python 3.11, 3.12 or 3.13. To install: sudo apt-get install -y python3 python3-venv python3-dev\n"
+        "Missing: Python 3.13. To install: sudo apt-get install -y python3 python3-venv python3-dev\n"
+        "If your system has no such Python, get one from python.org, uv or pyenv.\n"
     )
 
 
@@ -139,7 +145,7 @@ def test_missing_headers_are_reported_with_the_install_command(machine: Machine)
     assert finished.returncode == 1
     assert finished.stdout == ""
     assert finished.stderr == (
-        "Missing: the headers of Python 3.11, the headers of GMP. To install: sudo apt-get install -y python3.11-dev libgmp-dev\n"
+        "Missing: the headers of Python 3.13, the headers of GMP. To install: sudo apt-get install -y python3.13-dev libgmp-dev\n"
     )
     assert machine.asked_of_apt == []
 
@@ -148,7 +154,7 @@ def test_a_missing_compiler_is_reported_together_with_the_headers(machine: Machi
     (machine.directory / "cc").unlink()
     assert machine.prepare(requires_libp2p=True).stderr == (
         "Missing: a C compiler, the headers of Python and GMP. "
-        "To install: sudo apt-get install -y gcc libc6-dev libgmp-dev python3.11-dev\n"
+        "To install: sudo apt-get install -y gcc libc6-dev libgmp-dev python3.13-dev\n"
     )
 
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 import subprocess
 import sys
 import threading
 import types
-
-import pytest
 
 from tauraft.util.stacks import stack_of_coroutine, stack_of_thread
 
@@ -66,14 +63,3 @@ def test_a_coroutines_calls_are_listed_innermost_first_until_it_ends() -> None:
     assert [call.code.co_name for call in stack_of_coroutine(coroutine)] == ["inner", "outer"]
     coroutine.close()
     assert stack_of_coroutine(coroutine) == []
-
-
-@pytest.mark.parametrize("is_enabled", [True, False])
-def test_the_collector_is_left_as_it_was(is_enabled: bool) -> None:
-    was_enabled = gc.isenabled()
-    (gc.enable if is_enabled else gc.disable)()
-    try:
-        stack_of_thread(threading.get_ident())
-        assert gc.isenabled() == is_enabled
-    finally:
-        (gc.enable if was_enabled else gc.disable)()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -97,16 +96,7 @@ SUITES: Final[Mapping[str, Suite]] = MappingProxyType(
             left_out={r"test_Service\.test_start$|test_Service::test_start$": "it asks for Celery's own scheduler"},
             timing_dependent={"::test_tick_survives_entry_failing_in_populate_heap$": "two writes must take less than 1 s"},
         ),
-        # Django has built-in tasks from version 6.0, which needs Python 3.12.
         "django": Suite(
-            "django",
-            "5.2.20",
-            (*DJANGO_TEST, "tools.suites.django_suite"),
-            folders=("tests/cache",),
-            timing_dependent=TIMED_CACHE_TESTS,
-        )
-        if sys.version_info < (3, 12)
-        else Suite(
             "django",
             "6.1.4",
             (*DJANGO_TEST, "tools.suites.django_suite", "tools.suites.django_tasks_suite"),

@@ -4,7 +4,7 @@
 #
 # With `docker run`, pass `--stop-timeout 90`, which covers gunicorn's graceful_timeout.
 
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 # tauraft comes from this repository. Only its dependencies, gunicorn and s3fs come from the package index.
 COPY pyproject.toml README.md LICENSE /src/
 COPY tauraft /src/tauraft
@@ -13,7 +13,7 @@ COPY primitives /src/primitives
 COPY integrations /src/integrations
 RUN python -m venv /opt/app && /opt/app/bin/pip install --no-cache-dir "/src[fsspec]" gunicorn s3fs
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/app /opt/app
 COPY examples/deploy/app/app.py examples/deploy/app/gunicorn.conf.py /app/
 RUN : > /etc/machine-id && useradd --uid 10001 --create-home app

@@ -15,7 +15,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import tauraft
@@ -41,7 +41,6 @@ LISTED_AT_ONCE: Final = 1_000
 DELETED_AT_ONCE: Final = 1_000
 DELETED_BYTES_AT_ONCE: Final = 16 << 20
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 # Django makes a cache object for each thread or request, so this is counted by cluster object. Threads can lose an
@@ -49,7 +48,7 @@ logger = logging.getLogger(__name__)
 _bytes_until_check: WeakKeyDictionary[AnyCluster, int] = WeakKeyDictionary()
 
 
-def stored(cluster: AnyCluster, size_bytes: int, write: Callable[[], T]) -> T:
+def stored[T](cluster: AnyCluster, size_bytes: int, write: Callable[[], T]) -> T:
     """Call ``write``, which adds about ``size_bytes`` to the cache, and return its result. Evict entries as needed.
 
     Raises ``QuotaExceeded`` if evicting cannot make enough space, because other data has filled the quota.

@@ -9,7 +9,7 @@ import asyncio
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tauraft.errors import Refused
 from tauraft.http import Call, Int32, route
@@ -35,7 +35,6 @@ from tauraft_primitives.cron.options import Changes, changed, optional_micros, p
 from tauraft_primitives.cron.specs import read_spec
 from tauraft_primitives.cron.updating import find_job, read_job, send_update
 
-T = TypeVar("T")
 _ABSENT: Final[Any] = object()  # the default of a field for which null has a meaning of its own
 
 
@@ -208,7 +207,7 @@ async def list_runs(call: Call, name: str, n: Int32 = 100) -> Runs:
     return Runs(await call.query(History(name, n, with_output=True)))
 
 
-def _existing(name: str, job: T | None) -> T:
+def _existing[T](name: str, job: T | None) -> T:
     if job is None:
         raise Refused("unknown-job", f"there is no cron job named {name!r}")
     return job

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from tauraft import errors
 from tauraft.engine.background import close_connections, must_have_run, report_start
@@ -29,7 +29,6 @@ from tauraft.util.logs import get_logger
 if TYPE_CHECKING:
     from tauraft.engine.bridge.in_flight import InFlightWork
 
-T = TypeVar("T")
 
 logger: Final = get_logger("tauraft.engine")
 _work_numbers = count(1)
@@ -221,7 +220,7 @@ class StoppableSignalState(_Stoppable, SignalState):
     __slots__ = ()
 
 
-def _taken_from(things: dict[T, None]) -> Iterator[T]:
+def _taken_from[T](things: dict[T, None]) -> Iterator[T]:
     """Remove and yield the current keys of the dict ``things``. If several threads do this, only one gets each key."""
     for thing in list(things) if things else ():
         if things.pop(thing, False) is None:

@@ -65,10 +65,7 @@ def write_request(file: IO[bytes], load: Load, stopped: errors.TauraftError, lib
 def command(python: str, request: int, link: int, state: int) -> list[str]:
     """Return the child's command line, for the descriptors of its request, its socket and its ``RunState``."""
     flags = [flag for name, flag in _FLAGS.items() for _ in range(getattr(sys.flags, name))]
-    # From 3.13 on, Python imports modules before the program can replace ``sys.path``. Older versions are better off
-    # without the flag, because a job's fork server would inherit it, and then not find the modules to preload.
-    if sys.version_info >= (3, 13):
-        flags.append("-P")
+    flags.append("-P")  # Python imports modules before the program can replace ``sys.path``
     return [python, *flags, f"-Xutf8={sys.flags.utf8_mode}", "-c", _PROGRAM, str(request), str(link), str(state)]
 
 

@@ -55,19 +55,18 @@ class Background:
         work: W | None = self._instances.get(kind)
         if work is not None or not create:
             return work
-        work = self._instances.setdefault(kind, kind(holder))
-        assert work is not None
-        if self._phase == "running" and self._begin(work):
+        made: W = self._instances.setdefault(kind, kind(holder))
+        if self._phase == "running" and self._begin(made):
             try:
-                work.tasks.soon(self._start, work)
+                made.tasks.soon(self._start, made)
             except BaseException:
                 # Discard the instance that failed to start, so that the next call creates a new one.
-                self._stop(work)
+                self._stop(made)
                 del self._instances[kind]
                 for step in ("start", "started", "up", "stop"):
                     self._claims.pop((kind, step), None)
                 raise
-        return work
+        return made
 
     def reset(self) -> None:
         """Prepare to restart a cluster object that was closed, or that stopped because of an error."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import lru_cache
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 
 from tauraft.fsm import answer_schema
 from tauraft.fsm.codecs.codec import message_schema
@@ -25,10 +25,9 @@ from tauraft.util.names import is_bundled
 ADVICE: Final = "Install the same release of the plugin in this process and on the members"
 
 Name: TypeAlias = tuple[str, str]  # the state machine's name and the tag of a message
-F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _cached(function: F) -> F:
+def _cached[F: Callable[..., Any]](function: F) -> F:
     """Cache a function's results, and keep its signature, because mypy does not accept a class as hashable."""
     return cast(F, lru_cache(maxsize=4096)(function))
 

@@ -44,8 +44,6 @@ from tauraft.fsm.schema import (
     walk,
 )
 
-T = TypeVar("T")
-
 # The limit on how deeply dataclasses and aliases may nest. Without it, a generic class that contains ever larger forms
 # of itself would be resolved forever.
 _MAX_NESTING: Final = 50
@@ -70,7 +68,7 @@ _PLUGIN: Final[ContextVar[str]] = ContextVar("tauraft_resolving_plugin", default
 _ENCLOSING: Final[ContextVar[tuple[Any, ...]]] = ContextVar("tauraft_enclosing_types", default=())
 
 
-def register_type(
+def register_type[T](
     cls: type[T], *, name: str, stored_as: Any, encode: Callable[[T], Any], decode: Callable[[Any], T]
 ) -> None:
     """Allow ``cls`` in messages, answers and rows, by converting it to and from a type that tauraft supports.

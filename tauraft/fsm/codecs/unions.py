@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tauraft.fsm.codecs.scalars import Function, wrong_type
 from tauraft.fsm.codecs.value_codec import ValueCodec
@@ -183,7 +183,6 @@ def _tag(schema: Schema) -> str:
 
 # The codec of a union type is built from the codecs of its alternatives.
 
-T = TypeVar("T")
 _NEEDS_LEVEL: Final = "this value needs cluster level 3; upgrade tauraft on all members"
 
 
@@ -205,7 +204,7 @@ def union_codec(schema: Union, members: Sequence[ValueCodec]) -> ValueCodec:
     )
 
 
-def member_finder(schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
+def member_finder[T](schema: Union, results: Sequence[T]) -> Callable[[Any], T]:
     """Return a function that maps a value to ``results[i]``, where ``i`` is the union's alternative that it matches.
 
     The function raises ``TypeError`` for a value of any other type.

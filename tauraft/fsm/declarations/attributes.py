@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from tauraft.fsm.declarations.hints import BUNDLED_MODULES
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from tauraft.fsm import FSM
     from tauraft.fsm.local_indexes import LocalIndex
 
-R = TypeVar("R")
 # Keys in the instance's ``__dict__``. They are not valid identifiers, so they cannot collide with a plugin's
 # attributes.
 _TABLES: Final = "tauraft.tables"
@@ -88,7 +87,7 @@ def watch_assignments(fsm: FSM) -> None:
         vars(fsm)[_GUARD] = StateGuard(fsm, FSM)
 
 
-def guarding(fsm: FSM, handler: Callable[..., R], is_strict: Callable[[], bool]) -> Callable[..., R]:
+def guarding[R](fsm: FSM, handler: Callable[..., R], is_strict: Callable[[], bool]) -> Callable[..., R]:
     """Return ``handler``, wrapped so that it cannot keep state in the attributes of a third-party ``fsm``."""
     guard: StateGuard | None = vars(fsm).get(_GUARD)
     return handler if guard is None else guard.guarding(handler, is_strict)

@@ -59,7 +59,7 @@ def hint_of(kind: type, name: str) -> Any:
 
 def _evaluate(owner: type, name: str, hint: Any) -> Any:
     known = vars(sys.modules[owner.__module__])
-    if parameters := vars(owner).get("__type_params__"):  # the type parameters of ``class Box[T]``, since Python 3.12
+    if parameters := vars(owner).get("__type_params__"):  # the type parameters of ``class Box[T]``
         known = known | {parameter.__name__: parameter for parameter in parameters}
     alone = type(owner.__name__, (), {"__annotations__": {name: hint}})
     return typing.get_type_hints(alone, dict(vars(owner)), known)[name]

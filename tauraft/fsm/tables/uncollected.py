@@ -56,7 +56,7 @@ STACK_ERRORS: Final = (RecursionError, ctypes.ArgumentError)
 # A map with at least this many rows is hidden. That needs its sorted list of keys, which is private to
 # ``sortedcontainers``, so no map counts as large if a later version keeps its keys differently.
 LARGE_MAP_ROWS: Final = 5_000 if _has_known_layout(SortedDict) else sys.maxsize
-# The collector tracks these scalars: UUID always, and Decimal from Python 3.13 on. They are known by name, because
+# The collector tracks these scalars, UUID and Decimal. They are known by name, because
 # importing their modules would slow down every start.
 _TRACKED_SCALARS: Final = frozenset({"UUID", "Decimal"})
 _CONTAINERS: Final = frozenset({tuple, FrozenMap, OrderedFrozenSet})

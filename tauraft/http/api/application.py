@@ -276,7 +276,8 @@ async def _read_body(headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
         message = await receive()
         if message["type"] == "http.disconnect":
             raise ClientDisconnect
-        body += message["body"]
+        chunk: bytes = message["body"]
+        body += chunk
         if not message["more_body"] and len(body) <= MAX_BODY_BYTES:
             return body
     raise TooLarge(f"the request body must have at most {MAX_BODY_BYTES} bytes; the request was not run")

@@ -9,14 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import aclosing
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
 from tauraft.errors import Refused, TauraftError
 from tauraft.facade.delegate import Delegate
-
-T = TypeVar("T")
 
 RECHECK_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
@@ -41,7 +39,7 @@ class RecentTokens:
             self._until_s[delegate.token_id] = now_s + RECHECK_S
 
 
-async def while_authorized(delegate: Delegate, work: Awaitable[T], *, may_change: bool = True) -> T:
+async def while_authorized[T](delegate: Delegate, work: Awaitable[T], *, may_change: bool = True) -> T:
     """Return the result of ``work``, unless the caller loses its permission first, which cancels the work.
 
     The caller is checked once more when the result is ready. This member has then applied the entry that produced the
@@ -75,7 +73,7 @@ async def while_authorized(delegate: Delegate, work: Awaitable[T], *, may_change
     return result
 
 
-async def authorized_events(delegate: Delegate, events: AsyncGenerator[T]) -> AsyncGenerator[T]:
+async def authorized_events[T](delegate: Delegate, events: AsyncGenerator[T]) -> AsyncGenerator[T]:
     """Yield ``events`` until the caller loses its permission. Each event is checked as in ``while_authorized``."""
     async with aclosing(events):
         while True:

@@ -202,7 +202,10 @@ class FsspecStorage:
             scope.deadline = trio.current_time() + stall_s
             return call()
 
-        report_step = partial(trio.from_thread.run_sync, step, trio_token=trio.lowlevel.current_trio_token())
+        token = trio.lowlevel.current_trio_token()
+
+        def report_step(call: Callable[[], Any]) -> Any:
+            return trio.from_thread.run_sync(step, call, trio_token=token)
 
         def in_thread() -> R:
             files, path = connection.open(now_s)

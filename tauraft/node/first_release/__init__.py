@@ -70,8 +70,7 @@ def read_state(
         attempt = tempfile.mkdtemp(dir=scratch)
         shutil.copytree(f"{folder}/log", f"{attempt}/log")
         with tarfile.open(ARCHIVE) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-            archive.extractall(f"{attempt}/code")
+            archive.extractall(f"{attempt}/code", filter="data")
         target = f"{attempt}/state"
         asked = {"log": f"{attempt}/log", "snapshots": snapshots, "target": target, "plugins": plugins}
         _replay(f"{attempt}/code", {**asked, "founders": record.founders}, folder)

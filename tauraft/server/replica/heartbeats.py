@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from operator import attrgetter
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgpack
 
@@ -25,7 +25,6 @@ from tauraft.server.replica.clock import median
 from tauraft.server.replica.wire import WireError
 from tauraft.util.recent_map import RecentMap
 
-S = TypeVar("S", "LeaderSays", "MemberSays")
 CLOCK_ROUNDS = 10  # a voter's clock reading stays valid for this many rounds
 REMEMBERED_ROUNDS = 100  # answers to older rounds are ignored
 
@@ -76,7 +75,7 @@ def _packed(says: LeaderSays | MemberSays) -> bytes:
     return pack_bytes(_VALUES_OF[type(says)](says))
 
 
-def decode(kind: type[S], payload: bytes) -> S:
+def decode[S: ("LeaderSays", "MemberSays")](kind: type[S], payload: bytes) -> S:
     """Decode a heartbeat payload of type ``kind``. Raise ``WireError`` if it is malformed."""
     try:
         values: list[Any] = msgpack.unpackb(payload, max_ext_len=0)

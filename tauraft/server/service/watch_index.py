@@ -114,7 +114,7 @@ class _Node(Generic[W]):
         self.height = 1
 
 
-def _search(node: _Node[W] | None, keys: list[Any], start: int, found: list[W]) -> None:
+def _search[W](node: _Node[W] | None, keys: list[Any], start: int, found: list[W]) -> None:
     """Append the subtree's watchers of the sorted ``keys``. The keys before ``start`` are below all of its ranges."""
     while node is not None and start < len(keys) and (node.reach is None or keys[start] < node.reach):
         _search(node.left, keys, start, found)
@@ -128,7 +128,7 @@ def _search(node: _Node[W] | None, keys: list[Any], start: int, found: list[W]) 
 # ---- the AVL tree: each of these functions returns the new root of the subtree that it has changed ----
 
 
-def _insert(root: _Node[W] | None, node: _Node[W]) -> _Node[W]:
+def _insert[W](root: _Node[W] | None, node: _Node[W]) -> _Node[W]:
     if root is None:
         return node
     if node.order < root.order:
@@ -138,7 +138,7 @@ def _insert(root: _Node[W] | None, node: _Node[W]) -> _Node[W]:
     return _balance(root)
 
 
-def _delete(root: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
+def _delete[W](root: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
     assert root is not None
     if root is not node:
         if node.order < root.order:
@@ -156,7 +156,7 @@ def _delete(root: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
     return _balance(successor)
 
 
-def _balance(node: _Node[W]) -> _Node[W]:
+def _balance[W](node: _Node[W]) -> _Node[W]:
     """Rotate if the heights of the node's subtrees differ by two, and bring ``height`` and ``reach`` up to date."""
     left, right = node.left, node.right
     lean = _height(left) - _height(right)
@@ -171,7 +171,7 @@ def _balance(node: _Node[W]) -> _Node[W]:
     return _refresh(node)
 
 
-def _rotate_left(node: _Node[W]) -> _Node[W]:
+def _rotate_left[W](node: _Node[W]) -> _Node[W]:
     top = node.right
     assert top is not None
     node.right = top.left
@@ -179,7 +179,7 @@ def _rotate_left(node: _Node[W]) -> _Node[W]:
     return _refresh(top)
 
 
-def _rotate_right(node: _Node[W]) -> _Node[W]:
+def _rotate_right[W](node: _Node[W]) -> _Node[W]:
     top = node.left
     assert top is not None
     node.left = top.right
@@ -187,7 +187,7 @@ def _rotate_right(node: _Node[W]) -> _Node[W]:
     return _refresh(top)
 
 
-def _refresh(node: _Node[W]) -> _Node[W]:
+def _refresh[W](node: _Node[W]) -> _Node[W]:
     height, reach = 0, node.high
     for child in (node.left, node.right):
         if child is not None:
@@ -198,5 +198,5 @@ def _refresh(node: _Node[W]) -> _Node[W]:
     return node
 
 
-def _height(node: _Node[W] | None) -> int:
+def _height[W](node: _Node[W] | None) -> int:
     return 0 if node is None else node.height

@@ -86,7 +86,7 @@ class References:
                 yield node
             case ast.Call():
                 yield from self._referring_arguments(node)
-            case _ if type(node).__name__ == "TypeAlias":  # the ``type`` statement of Python 3.12
+            case ast.TypeAlias():
                 yield from ast.iter_child_nodes(node)
 
     def _referring_arguments(self, call: ast.Call) -> list[ast.expr]:

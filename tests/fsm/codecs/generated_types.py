@@ -20,10 +20,8 @@ from fractions import Fraction
 from functools import reduce
 from random import Random
 from types import new_class
-from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
+from typing import Annotated, Any, Generic, Literal, NewType, TypeAliasType, TypeVar
 from uuid import UUID
-
-from typing_extensions import TypeAliasType
 
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, register_type
 

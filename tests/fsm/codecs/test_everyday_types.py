@@ -8,13 +8,12 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal, localcontext
 from enum import Enum, Flag
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeAliasType, TypeVar
 from uuid import UUID
 
 import msgpack
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from tauraft.errors import CommandFailed, InvalidArgument
 from tauraft.fsm import Command, register_type

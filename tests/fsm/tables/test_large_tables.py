@@ -231,8 +231,7 @@ def test_a_write_to_a_hidden_table_needs_no_more_stack(level: int, monkeypatch: 
         expected = failures_near_the_stack_limit()
         monkeypatch.setattr("tauraft.fsm.tables.LARGE_MAP_ROWS", 0)
         assert failures_near_the_stack_limit() == expected != []
-    # Released versions fail with the error of ctypes. From Python 3.12 on, calls in C do not count towards the limit.
-    assert any(error is ArgumentError for *_, error in expected) == (level == 3 and sys.version_info < (3, 12))
+    assert not any(error is ArgumentError for *_, error in expected), "calls in C do not count towards the limit"
 
 
 def test_nothing_is_hidden_if_python_does_not_export_the_function() -> None:

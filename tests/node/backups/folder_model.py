@@ -18,9 +18,8 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 
-S = TypeVar("S")
 Cluster: TypeAlias = tuple[int, ...]  # the generation and the founder, followed by those of each predecessor
 NONE: Final[Cluster] = (0, 0)
 STRANGER: Final[Cluster] = (99, 99)
@@ -154,7 +153,7 @@ def explore(nodes: int, generations: int, without: str = "") -> tuple[int, list[
     return search(State((Node(),) * nodes), all_moves, violation)
 
 
-def search(
+def search[S](
     first: S,
     moves_from: Callable[[S], Iterable[tuple[str, S]]],
     violation_in: Callable[[S], str],

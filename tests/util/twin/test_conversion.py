@@ -6,7 +6,6 @@ In each case, the text between « and » is in the source and must be missing fr
 from __future__ import annotations
 
 import re
-import sys
 
 import pytest
 
@@ -46,7 +45,7 @@ def check(case: str) -> None:
         "x = rf'''\nawait it {«await »get('await it', f\"AsyncX{«await »b}\")}'''",
         'x = f"{«await »a=}"',
         'x = "é\u2028\f"; y: "«Async»X" = «await »a\n«await »b',
-        *(NEWER_SYNTAX if sys.version_info >= (3, 12) else ()),
+        *NEWER_SYNTAX,
     ],
 )
 def test_a_literal_changes_only_where_it_is_code(case: str) -> None:

@@ -83,7 +83,8 @@ def decode_map(data: bytes) -> Body:
 
 
 def encode_map(body: Body) -> bytes:
-    return cbor2.dumps(body)
+    encoded: bytes = cbor2.dumps(body)
+    return encoded
 
 
 def encode_answer(answer: Body) -> bytes:

@@ -16,7 +16,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, get_type_hints
+from typing import Any, Final, NamedTuple, Protocol, get_type_hints
 
 import trio
 
@@ -163,11 +163,10 @@ class Coalescer:
                 replica.hear_reply(sender, reply, monotonic_ns, wall_ns, now_ns)
 
 
-R = TypeVar("R", BriefHeartbeat, BriefReply)
 _TYPES_OF: Final = {kind: list(get_type_hints(kind).values()) for kind in (BriefHeartbeat, BriefReply)}
 
 
-def _decode(kind: type[R], rows: list[Any]) -> list[R]:
+def _decode[R: (BriefHeartbeat, BriefReply)](kind: type[R], rows: list[Any]) -> list[R]:
     types = _TYPES_OF[kind]
     for row in rows:
         if type(row) is not list or list(map(type, row)) != types:

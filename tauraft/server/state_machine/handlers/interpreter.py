@@ -15,16 +15,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import cache, partial
-from typing import Final, TypeVar
+from typing import Final
 
 from tauraft.util.helper_threads import HelperThread, is_helper_thread
-
-T = TypeVar("T")
 
 SPARE_FRAMES: Final = 100  # enough to encode and send a message
 
 
-def run_with_whole_stack(run: Callable[[], T]) -> T:
+def run_with_whole_stack[T](run: Callable[[], T]) -> T:
     """Call ``run`` in a new thread, which has an empty stack, and return its result or raise its exception."""
     helper = HelperThread(run, "tauraft-whole-stack")
     helper.start()

@@ -248,7 +248,7 @@ class _Copy:
             if is_needed:
                 tables[name].restore_row(key, row)
 
-    def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> Generator[tuple[bytes, str] | None, None, None]:
+    def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> Generator[tuple[bytes, str] | None]:
         """Add ``rows``, the final batch, to this copy of the state, and run the plugin's upgrade on the copy.
 
         Yield None after each step, and finally ``(state digest, "")`` on success, or ``(b"", error text)`` on failure.

@@ -11,13 +11,6 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { decode, encode } from 'cborg'
 import { createLibp2p } from 'libp2p'
 
-// js-libp2p needs this function, which Node 20 lacks.
-Promise.withResolvers ??= () => {
-  const resolvers = {}
-  resolvers.promise = new Promise((resolve, reject) => Object.assign(resolvers, { resolve, reject }))
-  return resolvers
-}
-
 const [security, address, namespace, key, value, secretHex] = process.argv.slice(2)
 const secret = secretHex && Buffer.from(secretHex, 'hex')
 const protocol = `/raft/v1${namespace}`

@@ -159,7 +159,9 @@ class CronLog:
             is_once = job in rows and any(row is not None and row.schedule.at_us is not None for row in earlier)
             is_once = is_once or self._row(job).schedule.at_us is not None  # ``_check_single_runs`` follows those
             kept = {new.next_us, new.delayed and new.delayed[0]}
-            for at_us in {None if is_once else old.next_us, old.delayed and old.delayed[0]} - kept - {None}:
+            for at_us in {None if is_once else old.next_us, old.delayed and old.delayed[0]} - kept:
+                if at_us is None:
+                    continue
                 key = job, moment(at_us)
                 has_row = key in self._cron.ticks or key in changes.get("ticks", ())
                 require(at_us > wall_us or has_row, "a due tick vanished", key, old, new)

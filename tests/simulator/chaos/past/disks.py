@@ -139,7 +139,8 @@ class Disks:
 
     def open_files(self, directory: str, *arguments: Any, **options: Any) -> HistoryFiles:
         files = self._mirrors[directory]
-        return HistoryFiles(directory, *arguments, **options | {"files": files, "seal": files.seal})
+        options.update(files=files, seal=files.seal)
+        return HistoryFiles(directory, *arguments, **options)
 
 
 @contextmanager
