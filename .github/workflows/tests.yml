@@ -22,9 +22,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {os: ubuntu-latest, python: "3.15", target: verify} # includes `make test`
-          - {os: ubuntu-latest, python: "3.14", target: test}
           - {os: ubuntu-latest, python: "3.13", target: test}
+          - {os: ubuntu-latest, python: "3.14", target: test}
+          - {os: ubuntu-latest, python: "3.15", target: verify} # includes `make test`
           - {os: macos-latest, python: "3.15", target: test}
     steps:
       - uses: actions/checkout@v6

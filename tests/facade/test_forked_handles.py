@@ -32,7 +32,7 @@ ARGUMENTS: dict[str, Any] = {
     "table": 1, "body": b"x", "bodies": [b"x"], "burst": 1, "command": Add("c", 1), "data": b"x", "expected": b"x", "id": "i", "key": "k",
     "main": lambda *_: None, "metadata": b"x", "n": 1, "name": "n", "new": b"x", "patience": 0.0, "permits": 2,
     "query": Get("k"), "rate": 1.0, "reason": "why", "seconds": 5.0, "session": 1, "spec": "@hourly", "to": 1, "ttl": 10.0, "value": b"x",
-    "work": lambda *_: None, "statement": "SELECT 1", "call": lambda: None, "delay": 1.0,
+    "work": lambda *_: None, "statement": "SELECT 1", "call": lambda: None, "delay": 1.0, "keys": ["k"],
 }  # fmt: skip
 EXACTLY: dict[tuple[str, str], tuple[Any, ...]] = {
     ("Primitives", "browse"): ("a_table",),
@@ -144,8 +144,11 @@ def in_child(work: Callable[[], str]) -> str:
     return said
 
 
-def test_every_handle_method_raises_forked_process_in_a_forked_child(cluster: Primitives) -> None:
+def test_every_handle_method_raises_forked_process_in_a_forked_child(
+    cluster: Primitives, monkeypatch: pytest.MonkeyPatch
+) -> None:
     here = handles(cluster)
+    monkeypatch.setitem(ARGUMENTS, "claims", [here["Claim"]])
 
     def work() -> str:
         wrong = []
