@@ -6,13 +6,13 @@ FILE, put the release's tree on the path and run:
     python tests/released/entries.py FILE
 
 The commands are those of all bundled plugins and of third-party plugins. The log passes through each level that the
-release has.
+release has. From level 8 on, ``leader`` chooses the kind of each entry, so a replay runs no third-party handler.
 
-Any command may get any arguments. Names are drawn from a small set. Numbers are also drawn from earlier answers, so
-that some tokens are valid. Refused commands matter too, because their errors are stored as answers.
+Any command of the current level may get any arguments. Names are drawn from a small set. Numbers are also drawn from
+earlier answers, so that some tokens are valid. Refused commands matter too, because their errors are stored as answers.
 
 Random commands rarely reach some of the behaviour, such as a full quota, so scripted scenes add it. When a release adds
-replicated behaviour, extend ``Story`` before you record the release.
+replicated behaviour, extend ``Story`` before you record the release. ``test_story.py`` checks a part of that.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
-from tauraft.fsm import Command
+from tauraft.fsm import FSM, Command
 from tauraft.fsm.codecs.payloads import decode_answer
 from tauraft.keys import Rank
 from tauraft.protocol import AnswerKind, system
@@ -50,34 +50,43 @@ from tauraft_primitives.queues import messages as queues
 from tests.released import (
     acme_alarms,
     acme_orders,
+    acme_parcels,
     acme_seats,
     acme_stock,
+    leader,
     level_4_scenes,
     level_5_scenes,
     level_6_scenes,
     level_7_scenes,
+    level_8_scenes,
 )
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
+SEED, ENTRIES_PER_LEVEL = 1, 4_000 // levels.NEWEST
 RANKS = (Rank.OPERATOR, Rank.CLIENT)
 NAMES = ("a", "b", "c/1", "c/2", "")
 # No command begins the hold-off of a restored cluster. In these logs, an entry with this proposer stands for that step.
 RESTORER = "restorer"
 NEW_LEADER = "new leader"  # These logs have no terms, so an entry with this proposer begins the next term.
 AFTER_SNAPSHOT = "after a snapshot"  # Before an entry with this proposer, the state is saved and loaded again.
-SCENES = {4: level_4_scenes.SCENES, 5: level_5_scenes.SCENES, 6: level_6_scenes.SCENES, 7: level_7_scenes.SCENES}
+SCENES = {
+    4: level_4_scenes.SCENES,
+    5: level_5_scenes.SCENES,
+    6: level_6_scenes.SCENES,
+    7: level_7_scenes.SCENES,
+    8: level_8_scenes.SCENES,
+}
 # These scenes run at the end of the previous level, even in a release that goes no further.
-PREPARATIONS = {6: level_6_scenes.PREPARATIONS, 7: level_7_scenes.PREPARATIONS}
-OPENINGS = {
-    7: level_7_scenes.OPENINGS
-}  # These run first at the level, before random entries disturb what was prepared.
+PREPARATIONS = {6: level_6_scenes.PREPARATIONS, 7: level_7_scenes.PREPARATIONS, 8: level_8_scenes.PREPARATIONS}
+# These run first at the level, before random entries disturb what was prepared.
+OPENINGS = {7: level_7_scenes.OPENINGS, 8: level_8_scenes.OPENINGS}
 # Only the scenes activate these plugins and send their commands.
-SCRIPTED = (acme_stock.STOCK, acme_seats.SEATS, acme_alarms.ALARMS)
+SCRIPTED = (acme_stock.STOCK, acme_seats.SEATS, acme_alarms.ALARMS, acme_parcels.PARCELS)
 
 
-def new_machine() -> Machine:
-    return Machine(load_plugins([acme_orders, acme_stock, acme_seats, acme_seats.Seats3, acme_alarms.Alarms]))
+def new_machine(parcels: type[FSM] = acme_parcels.Parcels) -> Machine:
+    return Machine(load_plugins([acme_orders, acme_stock, acme_seats, acme_seats.Seats3, acme_alarms.Alarms, parcels]))
 
 
 def apply(machine: Machine, data: bytes) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
@@ -85,12 +94,19 @@ def apply(machine: Machine, data: bytes) -> tuple[Sequence[Outcome], Sequence[Se
     if proposer == RESTORER:
         machine.hold_off.begin(15 * SECOND_NS)
     if proposer == AFTER_SNAPSHOT:
-        view = machine.freeze()
-        rows = [row for rows in view.slices(1_000) for row in rows]
-        view.close()
-        machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, rows)
-    term = max(machine.applied_term, 1) + (proposer == NEW_LEADER)
-    return machine.apply(Entry(machine.applied_index + 1, term, EntryKind.BATCH, data))
+        _copy_state(machine, machine)
+    return machine.apply(Entry(machine.applied_index + 1, _next_term(machine, proposer), EntryKind.BATCH, data))
+
+
+def _copy_state(source: Machine, target: Machine) -> None:
+    view = source.freeze()
+    rows = [row for rows in view.slices(1_000) for row in rows]
+    view.close()
+    target.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, rows)
+
+
+def _next_term(machine: Machine, proposer: str) -> int:
+    return max(machine.applied_term, 1) + (proposer == NEW_LEADER)
 
 
 class Digests(NamedTuple):
@@ -115,6 +131,8 @@ def play(machine: Machine, entries: list[bytes]) -> Iterator[tuple[Digests, Sequ
     for data in entries:
         with decimal.localcontext(prec=5):  # the application's settings must not reach a handler
             outcomes, _ = apply(machine, data)
+        # A member would fetch another's state, as after effects that do not fit or a switch that differs from its hash.
+        assert machine.receipts.difference is None, machine.receipts.difference
         yield digests_of(machine, outcomes), outcomes
 
 
@@ -135,6 +153,7 @@ class Story:
         self.entries: list[bytes] = []
         self.digests: list[Digests] = []
         self.now_ns, self.wall_ns = SECOND_NS, 1_700_000_000 * SECOND_NS
+        self.stopped_ns = self.more_timers = 0  # as in ``Batch``; entries carry them from level 8 on
         self.sequences: dict[int, int] = {}  # the last sequence number of each session
         self.waiting: list[tuple[int, int]] = []
         self.numbers = [0, 1, 2, 5]
@@ -143,6 +162,7 @@ class Story:
         self.sent: dict[tuple[int, int], Command[Any]] = {}
         kinds = [kind for (fsm, _), kind in sorted(self.registry._messages.items()) if fsm != SYSTEM]
         self.commands = [kind for kind in kinds if issubclass(kind, Command) and kind.fsm not in SCRIPTED]
+        self.first_levels = {**self.registry.message_levels(), **self.registry.field_levels()}
         self.commands += [kind for kind in self.commands if kind.fsm == acme_orders.ORDERS] * 3
 
     def run(self, count: int) -> None:
@@ -283,6 +303,18 @@ class Story:
         self.wall_ns += seconds * SECOND_NS
         self.propose(Tick())
 
+    def stop(self, seconds: int) -> None:
+        """Let the cluster be down. The next entry advances the wall clock and the data clock, but not the cluster clock."""
+        self.stopped_ns += seconds * SECOND_NS
+        self.wall_ns += seconds * SECOND_NS
+
+    def deploy(self, parcels: type[FSM]) -> None:
+        """Continue with a leader that has another release of ``acme_parcels``. A replay keeps the first release."""
+        machine = new_machine(parcels)
+        _copy_state(self.machine, machine)
+        self.machine, self.registry = machine, machine.registry
+        self.load_a_snapshot()  # a replay must restart its checkpoints too
+
     def restore(self) -> None:
         self.commit([self.system(Tick())], RESTORER)
 
@@ -319,6 +351,8 @@ class Story:
         for _ in range(count):
             self.now_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
             self.wall_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
+            if self.machine.state.level >= levels.HAS_LANES and self.random.random() < 0.05:
+                self.stop(self.random.choice((1, 5, 100)))
             items = [self.item() for _ in range(self.random.choice((1, 1, 1, 4)))]
             self.commit(items)
             if self.machine.state.level >= levels.DELEGATES and self.sequences and self.random.random() < 0.1:
@@ -379,19 +413,26 @@ class Story:
     def command(self) -> Command[Any]:
         while True:
             kind = self.random.choice(self.commands)
+            if not self.is_admitted(kind.fsm, kind.tag):
+                continue
             hints = typing.get_type_hints(kind)
             try:
                 made = kind(
                     **{
                         field.name: self.value(hints[field.name], field.name)
                         for field in dataclasses.fields(kind)
-                        if field.default is dataclasses.MISSING or self.random.random() < 0.5
+                        if field.default is dataclasses.MISSING
+                        or (self.is_admitted(kind.fsm, kind.tag, field.name) and self.random.random() < 0.5)
                     }
                 )
                 self.registry.encode(made)
             except Exception:
                 continue  # the command's class or the codec rejects these arguments
             return made
+
+    def is_admitted(self, *name: str) -> bool:
+        """Return whether a leader lets a message, or one of its fields, into the log at the current level."""
+        return self.first_levels.get(name, levels.OLDEST) <= self.machine.state.level
 
     def value(self, hint: Any, name: str) -> Any:
         random, origin, arguments = self.random, typing.get_origin(hint), typing.get_args(hint)
@@ -435,13 +476,22 @@ class Story:
         raise TypeError(f"nothing is known to give for {hint}")
 
     def commit(self, items: list[Item], proposer: str = "leader", *, skips_timers: bool = False) -> Sequence[Outcome]:
-        """Apply an entry. Like a leader's, it carries the pending receipts, and says whether any timer is due."""
-        machine = self.machine
-        skips_timers |= not machine.state.timers.is_any_due(
-            max(self.now_ns, machine.state.now_ns), max(self.wall_ns, machine.state.wall_ns)
-        )
-        packed, receipts = list(map(pack_item, items)), machine.receipts.to_log(0)
-        data = Batch(self.now_ns, self.wall_ns, proposer, packed, receipts, skips_timers).encode()
+        """Apply the entry that a leader would append for ``items``, and return its answers."""
+        machine, packed = self.machine, list(map(pack_item, items))
+        if machine.state.level < levels.LOGS_EFFECTS:
+            # The entry carries the pending receipts, and says whether any timer is due.
+            skips_timers |= not machine.state.timers.is_any_due(
+                max(self.now_ns, machine.state.now_ns), max(self.wall_ns, machine.state.wall_ns)
+            )
+            receipts = machine.receipts.to_log(0)
+            return self.append(Batch(self.now_ns, self.wall_ns, proposer, packed, receipts, skips_timers))
+        stopped_ns = self.stopped_ns if self.stopped_ns > machine.system.stopped_ns else 0
+        batch = Batch(self.now_ns, self.wall_ns, proposer, packed, stopped_ns=stopped_ns, more_timers=self.more_timers)
+        batches = leader.entries_for(machine, batch, _next_term(machine, proposer))
+        return [outcome for one in batches for outcome in self.append(one)]
+
+    def append(self, batch: Batch) -> Sequence[Outcome]:
+        machine, data = self.machine, batch.encode()
         self.entries.append(data)
         outcomes, events = apply(machine, data)
         self.digests.append(digests_of(machine, outcomes))
@@ -471,8 +521,8 @@ def _numbers(value: Any) -> list[int]:
 
 
 def main(file: str) -> None:
-    story = Story(1)
-    story.run(4_000 // levels.NEWEST)
+    story = Story(SEED)
+    story.run(ENTRIES_PER_LEVEL)
     with gzip.GzipFile(file, "wb", mtime=0) as packed:
         packed.write(msgpack.packb([story.entries, *map(b"".join, zip(*story.digests, strict=True))]))
     assert [digests for digests, _ in play(new_machine(), story.entries)] == story.digests

@@ -2,7 +2,7 @@
 
 The commit is extracted from git, and runs with the libraries of the current environment. The last member is killed
 first, so it lacks the last write. All members are killed with SIGKILL while locks are held, a queue item is claimed
-and a plugin is being migrated. The archive also has the cluster's automatic backups. The commit must have level 6 or higher.
+and a plugin is being migrated. The archive also has the cluster's automatic backups. The commit must have level 8 or higher.
 """
 
 from __future__ import annotations

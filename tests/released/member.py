@@ -20,19 +20,27 @@ from tauraft.server.state_machine.levels import NEWEST
 from tests.polling import wait_until
 from tests.released import (
     acme_orders,
+    acme_parcels,
     acme_seats,
     acme_stock,
     content,
     level_4_content,
     level_5_content,
     level_6_content,
+    level_8_content,
 )
 
 
 def main(directory: str, stock_version: str, on_close: str) -> None:
     assert Path(tauraft.__file__).is_relative_to(Path(directory).parent), "this is not the code of the release"
     tauraft.storage.data_dir.read_machine_id = lambda: ""  # so that any machine may open the directory
-    plugins = [acme_counter.fsm, acme_orders, acme_seats, *acme_stock.tauraft_fsms()[: int(stock_version)]]
+    plugins = [
+        acme_counter.fsm,
+        acme_orders,
+        acme_parcels,
+        acme_seats,
+        *acme_stock.tauraft_fsms()[: int(stock_version)],
+    ]
     options = {"data_dir": directory, "preset": "local", "plugins": plugins}
     if on_close == "leave":
         # Each backup takes a snapshot. Earlier backups would therefore leave no writes that exist only in the log.
@@ -60,6 +68,7 @@ def follow_instructions(options: dict[str, Any]) -> None:
                     content.before_the_snapshot(kept)
                     level_5_content.write(kept, "snapshot")
                     level_6_content.write(kept, "snapshot")
+                    level_8_content.write(kept, "snapshot")
                     other.kv.put("other", b"1")
                 case "jobs":
                     level_4_content.write(kept)
@@ -71,6 +80,8 @@ def follow_instructions(options: dict[str, Any]) -> None:
                     level_5_content.check(kept)
                     level_6_content.write(kept, "log")
                     level_6_content.check(kept)
+                    level_8_content.write(kept, "log")
+                    level_8_content.check(kept)
                 case "migrating":
                     wait_until(lambda: is_migrating(kept), "the stock is being migrated")
                 case "last":

@@ -34,6 +34,10 @@ ADDED = {
     },
     6: {"EndDeadSession", "MoveDeadline", "receipts"},
     7: {"CatchUp"},
+    8: {
+        "Increment", "CancelItem", "UpdateZones", "ProlongHoldOff", "ShortenHoldOff", "dead-letter", "no-result",
+        "is_plain", "effects", "stopped_ns", "more_timers",
+    },
 }  # fmt: skip
 
 
@@ -66,6 +70,7 @@ def test_each_entry_produces_the_same_state_as_in_the_released_version(release: 
         for receipt in batch.receipts:
             assert made.pop(receipt[0], None) == receipt, f"entry {receipt[0]} of {release} produces another receipt"
             reached.add("receipts")
+        reached |= {part for part in ("is_plain", "effects", "stopped_ns", "more_timers") if getattr(batch, part)}
         reached |= {command.tag for command in commands}
         failures = [outcome.data for outcome in outcomes if outcome.kind is AnswerKind.ERROR]
         reached |= {one.decode() if one == TOO_EARLY else errors.decode(one).code for one in failures}

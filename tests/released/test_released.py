@@ -26,6 +26,7 @@ from tauraft.server.state_machine.levels import NEWEST
 from tests.archives import extract
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
 from tests.polling import wait_until
+from tests.released import level_8_content
 from tests.released.level_4_content import ARTICLES, CRONTAB, JOBS, RUNS
 from tests.released.releases import DATA_IN_SOAK, LEVELS, RELEASES
 from tools.quick_python import run
@@ -35,11 +36,17 @@ KEPT, OTHER = "/raft/kept", "/raft/Other_1"
 NO_WAIT = "--hold-off", "0"  # the programs of the recorded clusters have ended
 WHAT_IS_MISSING = "__import__('tests.released.content', fromlist=['']).what_is_missing(cluster)"
 WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders(cluster, {!r})"
-WHAT_IS_MISSING_AT_LEVEL_4 = WHAT_IS_MISSING.replace("(cluster)", f"(cluster, {list(JOBS)})")
 LEVEL_4 = "__import__('tests.released.level_4_content', fromlist=[''])"
 LEVEL_5 = LEVEL_4.replace("level_4", "level_5")
 LEVEL_6 = LEVEL_4.replace("level_4", "level_6")
+LEVEL_8 = LEVEL_4.replace("level_4", "level_8")
 Opened = Callable[[str], tuple[Processes, list[Worker]]]
+
+
+def what_is_missing(release: str) -> str:
+    """Return the expression that compares a cluster's data with what ``content.py`` has written for ``release``."""
+    jobs = [*(JOBS if LEVELS[release] >= 4 else ()), *(level_8_content.JOBS if LEVELS[release] >= 8 else ())]
+    return WHAT_IS_MISSING.replace("(cluster)", f"(cluster, {jobs})")
 
 
 def in_its_tier(release: str, *marks: pytest.MarkDecorator) -> Any:
@@ -112,7 +119,7 @@ def content_of(folder: Path) -> dict[str, str]:
 
 def install_plugins(processes: Processes, release: str) -> None:
     with open(processes.directory / "site" / "acme_counter-1.dist-info" / "entry_points.txt", "a") as entry_points:
-        for name, level in (("acme_orders", 2), ("acme_stock", 4), ("acme_seats", 5)):
+        for name, level in (("acme_orders", 2), ("acme_stock", 4), ("acme_seats", 5), ("acme_parcels", 8)):
             if LEVELS[release] >= level:
                 entry_points.write(f"{name} = tests.released.{name}\n")
 
@@ -123,13 +130,15 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
     _, members = opened(release)
     has_orders = release != "26de0d3"
     for member in members:
-        assert member.ask(WHAT_IS_MISSING_AT_LEVEL_4 if LEVELS[release] >= 4 else WHAT_IS_MISSING) == []
+        assert member.ask(what_is_missing(release)) == []
         assert member.ask("len(cluster.members())") == 3
         if LEVELS[release] >= 5:
             member.ask(f"{LEVEL_5}.check(cluster)")
         if LEVELS[release] >= 6:
             member.ask(f"{LEVEL_6}.check(cluster)")
             assert member.ask(f"{LEVEL_6}.processes_with_deadlines(cluster)") == ["snapshot", "log"]
+        if LEVELS[release] >= 8:
+            member.ask(f"{LEVEL_8}.check(cluster)")
     wait_until(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
     if has_orders:
         for member in members:
@@ -139,6 +148,8 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
     assert members[1].ask("cluster.lock('another').acquire().token") > token
     if LEVELS[release] >= 5:
         assert members[0].ask(f"{LEVEL_5}.close_sessions(cluster)") == [None, None]
+    if LEVELS[release] >= 8:
+        members[0].ask(f"{LEVEL_8}.lose_the_parcels(cluster)")
 
 
 @pytest.mark.alone
@@ -217,7 +228,7 @@ def test_a_new_node_restores_all_data_from_a_releases_automatic_backups(processe
     unpack(release, processes.directory)
     install_plugins(processes, release)
     node = processes.node(KEPT, data_dir="new", backup_url=str(processes.directory / "backups"), expect=1)
-    assert node.ask(WHAT_IS_MISSING_AT_LEVEL_4) == []
+    assert node.ask(what_is_missing(release)) == []
     assert [node.ask(WRONG_ORDERS.format(where)) for where in ("snapshot", "log")] == [[], []]
     assert node.ask(f"{LEVEL_4}.wrong_jobs(cluster) + {LEVEL_4}.wrong_shelves(cluster)") == []
     assert node.ask("cluster.kv.get('goes')") is None  # its session has ended
@@ -226,6 +237,8 @@ def test_a_new_node_restores_all_data_from_a_releases_automatic_backups(processe
     if LEVELS[release] >= 6:
         node.ask(f"{LEVEL_6}.check(cluster)")
         assert node.ask(f"{LEVEL_6}.processes_with_deadlines(cluster)") == []
+    if LEVELS[release] >= 8:
+        node.ask(f"{LEVEL_8}.check(cluster)")
 
 
 @pytest.mark.slow
