@@ -127,8 +127,10 @@ def _own_refusal(authority: Authority, peer_id: str, rank: Rank, verb: str, mess
         return touched_by(message)
 
     options = MessageOptions(type(message))
-    own_verb, _, tag = options.authorized_as(message).rpartition(":")
-    action = f"{own_verb or verb}:{message.fsm}/{tag}"
+    tag = options.authorized_as(message)
+    if tag != message.tag and tag.startswith("submit:"):  # a message's own tag may contain a colon too
+        verb, _, tag = tag.partition(":")
+    action = f"{verb}:{message.fsm}/{tag}"
     if (found := authority(peer_id, rank, action, names)) is not None:
         return found
     if reads_names and options.hides_a_name(message):

@@ -149,6 +149,15 @@ def test_only_a_string_replaces_the_tag_that_hooks_see(value: object, tag: str) 
     assert actions(command(_authorized_as=value)()) == [f"submit:{NAME}/{tag}"]
 
 
+@pytest.mark.parametrize("tag", ["admin:wipe", "query:wipe", "submit:wipe"])
+def test_a_tag_with_a_colon_reaches_hooks_unchanged(tag: str) -> None:
+    @dataclass(frozen=True)
+    class Wipe(Command[None], fsm=NAME, tag=tag):
+        pass
+
+    assert actions(Wipe()) == [f"submit:{NAME}/{tag}"]
+
+
 def test_a_handler_named_measurements_is_not_asked_for_metrics() -> None:
     calls: list[object] = []
     replica = Harness(plugin(measurements=answers(Ask)(lambda self, query: calls.append(query) or 0)))
