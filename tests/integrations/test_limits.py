@@ -85,6 +85,24 @@ def test_a_query_whose_time_lags_refuses_no_hit_that_a_command_would_count(
     assert acquire("ada", 1, 2)
 
 
+def test_a_hit_on_a_shortened_moving_window_is_counted_after_the_new_length(tauraft_cluster: MemoryCluster) -> None:
+    storage = TauraftStorage(cluster=tauraft_cluster)
+    assert [storage.acquire_entry("ada", 1, expiry) for expiry in (60, 1)] == [True, False]
+    tauraft_cluster.advance(2)
+    assert storage.acquire_entry("ada", 1, 1)
+
+
+def test_a_hit_on_a_shortened_sliding_window_weighs_the_previous_one_by_its_stored_length(
+    tauraft_cluster: MemoryCluster,
+) -> None:
+    storage = TauraftStorage(cluster=tauraft_cluster)
+    assert storage.acquire_sliding_window_entry("ada", 10, 60, amount=10)
+    tauraft_cluster.advance(90)
+    assert not storage.acquire_sliding_window_entry("ada", 10, 1, amount=7)
+    tauraft_cluster.advance(12)
+    assert storage.acquire_sliding_window_entry("ada", 10, 1, amount=7)
+
+
 def test_the_weight_of_the_previous_window_refuses_a_hit_only_while_it_lasts() -> None:
     seen, hit = Seen(count=1, before=10, ends_in=5), Hit("ada", "sliding", 10, limit=5)
     assert [seen.refuses(hit, later_s) for later_s in (0, 1, 1.1, 6)] == [True, True, False, False]
