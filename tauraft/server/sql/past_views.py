@@ -49,7 +49,10 @@ PAST_MACRO: Final = f"""
     )
 """
 _TIMERS: Final = "FROM internal.timers"
-_NO_PAST_TIMERS: Final = "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line)"
+# The filter makes a query fail even if it reads no column, as ``count(*)`` does.
+_NO_PAST_TIMERS: Final = (
+    "FROM (SELECT CAST(error('timers have no history, so leave out as_of') AS JSON) AS line) WHERE line IS NULL"
+)
 _MISSING_TABLE: Final = re.compile(r"Table with name (\w+) does not exist")
 _RESHAPED_ERROR: Final = re.compile(r"the plugin \S+ was upgraded or retired at revision (\d+).*")
 

@@ -53,5 +53,6 @@ def test_sql_browsing_and_the_metrics_show_the_pending_timers():
         assert list(cluster.sql("SELECT count(*) FROM timers WHERE plugin = 'acme.bells'")) == [(count + 2,)]
         metrics = {sample.name: sample.value for sample in cluster.metrics()}
         assert (metrics["tauraft_timers"], metrics["tauraft_timers_failed"]) == (count + 2, 1)
-        with pytest.raises(Refused, match="timers have no history"):
-            cluster.as_of(revision=cluster.status().revision).sql("FROM timers")
+        for query in ("FROM timers", "SELECT count(*) FROM timers"):
+            with pytest.raises(Refused, match="timers have no history"):
+                cluster.as_of(revision=cluster.status().revision).sql(query)
