@@ -18,7 +18,7 @@ A timer deletes each window once none of its hits count any more. A window whose
 from __future__ import annotations
 
 import math
-from dataclasses import replace
+from dataclasses import field, replace
 from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument
@@ -57,6 +57,10 @@ class Hit(Command[int | None], fsm=WINDOWS):
         if self.amount < 0:
             raise InvalidArgument(f"amount must not be negative, got {self.amount}", option="amount")
 
+    @property
+    def length_ns(self) -> int:
+        return max(1, int(self.seconds * NANOSECONDS))
+
 
 @dataclass(frozen=True, slots=True)
 class Forget(Command[int], fsm=WINDOWS):
@@ -90,8 +94,6 @@ class Seen:
 
     def refuses(self, hit: Hit, later_s: float) -> bool:
         """Return whether this window is certain to refuse ``hit`` for the next ``later_s`` seconds, unless it is reset."""
-        if self.ends_in > hit.seconds:  # the window was stored with a greater length, so only a command can tell
-            return False
         left_s = self.ends_in - later_s
         weight = math.floor(self.before * left_s / hit.seconds + self.count)
         return left_s > 0 and hit.limit is not None and weight + hit.amount > hit.limit
@@ -99,8 +101,11 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Look(Query[Seen], fsm=WINDOWS):
+    """Return the state of a window. If ``length_ns`` is set, a window of another length is reported as empty."""
+
     key: str
     kind: Kind
+    length_ns: int | None = field(default=None, metadata={"tauraft_level": 8})
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +139,7 @@ class Windows(FSM, name=WINDOWS, version=1):
 
     @applies(Hit)
     def hit(self, command: Hit, context: Context) -> int | None:
-        key, kind, now_ns = command.key, command.kind, context.data_ns
-        length_ns = max(1, int(command.seconds * NANOSECONDS))
+        key, kind, now_ns, length_ns = command.key, command.kind, context.data_ns, command.length_ns
         if context.is_overdue(f"{kind}/{key}"):
             # Its hits must not come back into a moving window that is now longer.
             context.cancel(f"{kind}/{key}")
@@ -174,7 +178,7 @@ class Windows(FSM, name=WINDOWS, version=1):
     @answers(Look)
     def look(self, query: Look, context: QueryContext) -> Seen:
         window = self.windows.get((query.key, query.kind))
-        if window is None:
+        if window is None or query.length_ns not in (None, window.length_ns):
             return Seen()
         _, now_ns = context.estimate_clocks()
         if now_ns >= self._first_change_ns(query, window):

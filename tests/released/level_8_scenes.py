@@ -310,6 +310,7 @@ def look_at_a_moving_window(story: Story) -> None:
         story.send(session, windows.Hit(key, "moving", 10.0, amount, 10))
         story.wait(4)
     assert _ask(story, session, windows.Look(key, "moving")).count == 6
+    assert [_ask(story, session, windows.Look(key, "moving", seconds * 10**9)).count for seconds in (10, 5)] == [6, 0]
 
 
 # Cron.
