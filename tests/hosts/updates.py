@@ -12,6 +12,7 @@ import json
 import signal
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -142,7 +143,10 @@ def _is_ready(host: Host) -> bool:
         try:
             with urllib.request.urlopen("http://127.0.0.1:8080/readyz", timeout=5) as answer:
                 return bool(answer.status == 200)
-        except OSError:  # the node is not listening yet, or answers 503
+        except urllib.error.HTTPError as answer:  # 503
+            answer.close()
+            return False
+        except OSError:  # the node is not listening yet
             return False
 
     with ThreadPoolExecutor(1) as apart:  # use a new thread, because it never leaves the host's network namespace

@@ -79,7 +79,8 @@ class _Describer:
         members = {
             name: value
             for name, value in vars(cls).items()
-            if type(value) is FunctionType
+            # The function that evaluates the annotations refers to the class's namespace, which has its module and line.
+            if (type(value) is FunctionType and not name.startswith("__annotate"))
             or (name.isidentifier() and not name.endswith("_") and not hasattr(FSM, name))
         }
         return [(name, self.describe(members[name])) for name in sorted(members)], self.describe(cls.__bases__)

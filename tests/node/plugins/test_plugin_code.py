@@ -60,6 +60,7 @@ def load(source, tmp_path):
         ("# more", MORE, 1),
         ("-> int:", '-> int:\n        """Add it up."""\n        # A comment.', 0),
         ("# more", "\nUNUSED = 1", 0),
+        ("@dataclass", "# A comment.\n@dataclass", 0),
     ],
 )
 def test_only_an_edit_of_the_plugins_code_warns_and_only_once(old, new, warnings, tmp_path, caplog):
