@@ -15,7 +15,8 @@ def _names(module: str) -> list[str]:
     """Return the full name of each object of ``module`` that no other entry describes.
 
     An async twin is described under its blocking name. An object that several modules export is described under
-    ``tauraft`` if it has a name there, and otherwise under the module that defines it.
+    ``tauraft`` if it has a name there, and otherwise under the module that defines it. If that module is private, the
+    first name in alphabetical order is used.
     """
     covered = {
         other
@@ -25,6 +26,8 @@ def _names(module: str) -> list[str]:
         and other.count(".") > 1
         and (public()[other] is not value or name.rpartition(".")[0] in ("tauraft", getattr(value, "__module__", "")))
     }
+    first = {id(public()[name]): name for name in sorted(public().keys() - covered, reverse=True)}
+    covered |= {name for name, value in public().items() if inspect.isfunction(value) and first.get(id(value)) != name}
     return sorted(name for name in public() if name.rpartition(".")[0] == module and name not in covered)
 
 

@@ -82,7 +82,7 @@ async def test_an_absent_member_finds_the_cluster_after_all_others_were_replaced
         hosts.network.heal()
     else:
         away.start()
-    await hosts.until(lambda: away.roster.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
+    await hosts.until(lambda: away.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
     assert await away.has("meanwhile")
     await hosts.by_name["n4"].kill()
     await hosts.by_name["n3"].write("with it alone")
@@ -101,7 +101,7 @@ async def test_a_member_removed_while_absent_finds_the_new_members_and_rejoins(h
     assert administration is not None
     await administration.call("remove_server", {"peer_id": "n2"})
     away.start()
-    await hosts.until(lambda: away.roster.cluster_id is not None and len(away.voters) == 3)
+    await hosts.until(lambda: away.cluster_id is not None and len(away.voters) == 3)
     assert await away.has("meanwhile")
 
 

@@ -7,6 +7,7 @@ cluster. An ordinary asyncio loop looks up host names in such a pool, so s3fs an
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -26,8 +27,27 @@ def exit_loop() -> asyncio.AbstractEventLoop:
     loop = _LoopWithoutPool()
     # Callers get their errors anyway. What remains are complaints about connections that end with the process.
     loop.set_exception_handler(lambda loop, context: None)
-    threading.Thread(target=loop.run_forever, name="tauraft exit", daemon=True).start()
+    _start(loop)
     return loop
+
+
+def _start(loop: asyncio.AbstractEventLoop) -> threading.Thread:
+    """Run ``loop`` in a new thread.
+
+    fsspec stops its own thread at exit, and then refuses a loop whose thread has the same id. The system often reuses
+    that id at once. A thread that gets it therefore keeps it, and leaves the loop to another thread.
+    """
+    refused = {thread.ident for thread in getattr(sys.modules.get("fsspec.asyn"), "iothread", ()) if thread}
+
+    def run() -> None:
+        if threading.get_ident() in refused:
+            _start(loop).join()
+        else:
+            loop.run_forever()
+
+    thread = threading.Thread(target=run, name="tauraft exit", daemon=True)
+    thread.start()
+    return thread
 
 
 class _LoopWithoutPool(asyncio.SelectorEventLoop):
