@@ -1,4 +1,4 @@
-"""Tests whose cancellation ends a block in which a child of an ``asyncio.TaskGroup`` has failed."""
+"""Tests whose cancellation ends a block in which an earlier cancellation has left ``Task.cancelling()`` raised."""
 
 from __future__ import annotations
 
@@ -25,13 +25,18 @@ def host():
     return MachineHost(HOLDERS)
 
 
-async def fail_a_child():
+async def recover_from_failures():
+    """Let a child task fail, and time out as the libraries do that never call ``uncancel``."""
+
     async def fail():
         raise ConnectionError
 
     with pytest.raises(ExceptionGroup):
         async with asyncio.TaskGroup() as group:
             group.create_task(fail())
+    with suppress(asyncio.CancelledError):
+        asyncio.current_task().cancel()
+        await wait_long()
 
 
 async def wait_long():
@@ -66,7 +71,7 @@ async def test_a_lost_block_raises_its_own_error(host, block, expected):
         for _ in range(2):
             with pytest.raises(expected):
                 async with block(cluster):
-                    await fail_a_child()
+                    await recover_from_failures()
                     end_session(host, cluster)
                     await wait_long()
 
@@ -75,7 +80,7 @@ async def test_sigterm_exits_the_program(host):
     cluster = AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test"), signals=True)
     with pytest.raises(SystemExit):
         async with cluster, cluster.lock("x"):
-            await fail_a_child()
+            await recover_from_failures()
             signal.raise_signal(signal.SIGTERM)
             await wait_long()
 
@@ -91,7 +96,7 @@ async def is_swallowed(body, depth=1):
             if len(scopes) < depth:
                 await enter()
             else:
-                await fail_a_child()
+                await recover_from_failures()
                 await body(lambda: [one.cancel() for one in reversed(scopes)])
 
     task = asyncio.create_task(enter())
@@ -193,7 +198,7 @@ async def test_a_cancellation_inside_a_function_of_asyncio_is_the_blocks_own():
 async def test_a_cancellation_of_an_enclosing_scope_gets_through():
     with anyio.CancelScope() as outer:
         scope = BlockScope()
-        await fail_a_child()
+        await recover_from_failures()
         outer.cancel()
         scope.cancel()
         with pytest.raises(asyncio.CancelledError) as cancelled:
