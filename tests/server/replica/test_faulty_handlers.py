@@ -290,6 +290,7 @@ def test_a_blocked_handler_is_abandoned_and_writes_nothing_when_it_wakes(rig: Ri
     def block(mill: Mill) -> None:
         try:
             lock.acquire(timeout=10)
+            has_gone_on.set()  # from Python 3.14 on, the exception arrives only in the next function
         finally:
             has_gone_on.set()
 

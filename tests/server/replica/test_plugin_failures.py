@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import inspect
 import sys
 from collections.abc import Callable
@@ -221,6 +222,16 @@ def test_a_write_near_the_recursion_limit_succeeds_from_a_deep_caller() -> None:
     # With one of these depths, the stack ends while the table hides the row from the garbage collector.
     for frames in range(free_frames - 50, free_frames):
         assert below(100, partial(alice.run, WriteDeep(frames))).value is None
+
+
+def test_a_write_succeeds_if_the_c_stack_is_too_short_to_hide_the_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(row: object) -> None:
+        raise ctypes.ArgumentError("argument 1: RecursionError")
+
+    replica = Harness(Deep)
+    monkeypatch.setattr(replica.fsm(Deep).rows, "_untrack", fail)
+    assert replica.open().run(WriteDeep(0)).value is None
+    assert replica.fsm(Deep).rows[0] == Depth(0)
 
 
 def test_a_command_that_overflows_the_stack_is_rolled_back() -> None:
