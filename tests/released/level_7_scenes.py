@@ -44,7 +44,7 @@ def activate_the_alarms(story: Story) -> None:
 
 def resume_timers(story: Story) -> None:
     """Let a suspended plugin miss three timers. From level 7 on, they fire in the order of their deadlines."""
-    session, start_ns = story.open(), _next_second(story)
+    session, start_ns = story.open(), next_second(story)
     story.send(session, *(Alarms.wind(name, start_ns + at_s * SECOND_NS) for at_s, name in enumerate("cab", 1)))
     story.propose(system.Suspend(ALARMS, 1, "it diverged"))
     story.wait(3)
@@ -55,14 +55,14 @@ def resume_timers(story: Story) -> None:
 
 def cross_a_gap(story: Story) -> None:
     """Show the present to the bundled plugins, then to one plugin's timers, and then to all plugins."""
-    session, start_ns = story.open(), _next_second(story)
+    session, start_ns = story.open(), next_second(story)
     first_ns, second_ns, missed_ns, present_ns = (start_ns + at_s * SECOND_NS for at_s in (2, 4, 8, 15))
     story.send(session, cron.Put("gap", EACH_SECOND), Alarms.wind("first", first_ns), Alarms.wind("second", second_ns))
 
     story.wall_ns += SECOND_NS
     story.propose(system.CatchUp(present_ns, BUNDLED))
     assert story.machine.state.wall_ns == start_ns and not _pending(story, "gap")
-    _set_clock(story, first_ns)
+    set_clock(story, first_ns)
     assert _pending(story, "gap") == [present_ns] and _rung(story)[-1] == ("first", first_ns)
     story.send(session, cron.Put("gap/once", cron.Schedule("once", at_us=missed_ns // 1_000)))
     assert _deadline(story, cron.CRON, "due/gap/once") == first_ns
@@ -72,26 +72,26 @@ def cross_a_gap(story: Story) -> None:
 
     story.propose(system.CatchUp(present_ns, ALARMS))
     story.load_a_snapshot()
-    _set_clock(story, second_ns)
+    set_clock(story, second_ns)
     assert _rung(story)[-1] == ("second", present_ns)
     assert story.send(session, Alarms.wind("missed", missed_ns)) == second_ns
     assert _deadline(story, ALARMS, "missed") == missed_ns
 
-    _set_clock(story, missed_ns)
+    set_clock(story, missed_ns)
     story.propose(system.CatchUp(present_ns, THIRD_PARTY))
     assert story.send(session, Alarms.wind("past", present_ns, present_ns - 1)) == present_ns
     assert _deadline(story, ALARMS, "past") == missed_ns
     story.propose(system.Tick())
     assert missed_ns < _deadline(story, ALARMS, "past") < present_ns - 1
 
-    _set_clock(story, present_ns + 1)
+    set_clock(story, present_ns + 1)
     assert story.send(session, Alarms.wind("after", present_ns)) == story.machine.state.present_ns == present_ns + 1
     story.send(session, cron.Delete("gap"), cron.Delete("gap/once"))
 
 
 def set_the_present_back(story: Story) -> None:
     """Extend a catch-up. Set the clock back to a time within it, and then to one before the entries' time."""
-    session, start_ns, machine = story.open(), _next_second(story), story.machine
+    session, start_ns, machine = story.open(), next_second(story), story.machine
     for present_s in (10, 20):
         story.propose(*(system.CatchUp(start_ns + present_s * SECOND_NS, whose) for whose in (BUNDLED, THIRD_PARTY)))
     for set_s, present_s, entries_s in ((25, 20, 0), (5, 5, 0), (-5, -5, -5)):
@@ -108,7 +108,7 @@ def set_the_present_back(story: Story) -> None:
 
 def overtake_a_timer(story: Story) -> None:
     """Pause one job and change another while their timers are overdue. From level 7 on, their ticks fire first."""
-    session, start_ns = story.open(), _next_second(story)
+    session, start_ns = story.open(), next_second(story)
     story.send(session, cron.Put("overtaken/paused", EACH_SECOND), cron.Put("overtaken/changed", EACH_SECOND))
     commands = cron.Pause("overtaken/paused", True), cron.Put("overtaken/changed", DAILY)
     story.wall_ns += 2 * SECOND_NS
@@ -129,7 +129,7 @@ def wait_despite_an_overlap(story: Story) -> None:
     put = cron.Put(job, cron.Schedule("@every 100s", every_us=100 * cron.SECOND_US), cron.Policy("any"), run_now=True)
     story.send(session, cron.Begin(story.send(session, cron.Register((job,)), put, cron.Serve()).token))
     for late_us, waits in ((60 * cron.SECOND_US, False), (60 * cron.SECOND_US + 1, _is_new(story))):
-        _set_clock(story, (_fsm(story, cron.CRON).stands[job].next_us + late_us) * 1_000)
+        set_clock(story, (_fsm(story, cron.CRON).stands[job].next_us + late_us) * 1_000)
         assert _ticks(story, job)[-1].state == ("FIRED" if waits else "SKIPPED")
     story.send(session, cron.Delete(job))
     story.propose(system.Close(session))
@@ -173,7 +173,7 @@ def _miss(story: Story, session: int, count: int, policy: cron.Policy, late_s: i
 
     Return the number of its pending ticks after each firing of its timer, and the number of rows for skipped ticks.
     """
-    start_ns, job = _next_second(story), f"missed/{len(story.entries)}"
+    start_ns, job = next_second(story), f"missed/{len(story.entries)}"
     plan = cron.Plan("crowd", end_us=start_ns // 1_000 + count * cron.SECOND_US)
     story.send(session, cron.Register(("crowd",)), cron.Put(job, EACH_SECOND, policy, plan))
     story.wall_ns += (count + late_s) * SECOND_NS
@@ -324,14 +324,14 @@ def _fsm(story: Story, name: str) -> Any:
     return next(fsm for fsm in story.machine.active_fsms() if fsm.fsm_name == name)
 
 
-def _set_clock(story: Story, wall_ns: int) -> None:
+def set_clock(story: Story, wall_ns: int) -> None:
     """Move only the wall clock, so that no session expires."""
     story.wall_ns = wall_ns
     story.propose(system.Tick())
 
 
-def _next_second(story: Story) -> int:
-    _set_clock(story, (story.machine.state.wall_ns // SECOND_NS + 1) * SECOND_NS)
+def next_second(story: Story) -> int:
+    set_clock(story, (story.machine.state.wall_ns // SECOND_NS + 1) * SECOND_NS)
     return story.wall_ns
 
 

@@ -37,6 +37,7 @@ from tests.released.acme_parcels import DELIVERIES, PARCELS, Parcels, WithOtherS
 from tests.released.acme_seats import SEATS, Seats1
 from tests.released.acme_stock import STOCK, Reorder
 from tests.released.level_5_scenes import DAILY
+from tests.released.level_7_scenes import next_second, set_clock
 
 if TYPE_CHECKING:
     from tests.released.entries import Story
@@ -70,7 +71,7 @@ def be_busy_at_the_rise(story: Story) -> None:
     """Leave timers of third-party plugins, a migration and a gap of the wall clock unfinished."""
     story.send(story.open(), Reorder(1), Seats1.reserve(5, "Ed", 100))
     _begin_migration(story, 3)
-    story.propose(system.CatchUp(_next_second(story) + 10 * SECOND_NS, ""))
+    story.propose(system.CatchUp(next_second(story) + 10 * SECOND_NS, ""))
 
 
 def rise_with_plugins(story: Story) -> None:
@@ -235,18 +236,18 @@ def generate_ids(story: Story) -> None:
 
 def put_items_at_a_date(story: Story) -> None:
     """Let items wait for a date on the wall clock, which is set back while their timers are overdue."""
-    session, start_ns, queue = story.open(), _next_second(story), "dated"
+    session, start_ns, queue = story.open(), next_second(story), "dated"
     past, soon = (datetime.fromtimestamp(start_ns // SECOND_NS + offset_s, UTC) for offset_s in (0, 10))
     story.send(session, queues.Enqueue(queue, b"", at=past), queues.Enqueue(queue, b"", at=soon, more=(b"",) * 4))
     counts = _fsm(story, queues.QUEUES).queues
     assert (counts[queue].ready, counts[queue].delayed) == (1, 5)
     story.more_timers = ONE_TIMER
-    _set_clock(story, start_ns + 10 * SECOND_NS)
+    set_clock(story, start_ns + 10 * SECOND_NS)
     story.wall_ns = start_ns
     story.propose(system.SetWall(start_ns))
     _finish_passes(story)
     assert counts[queue].delayed == 3
-    _set_clock(story, start_ns + 10 * SECOND_NS)
+    set_clock(story, start_ns + 10 * SECOND_NS)
     assert counts[queue].delayed == 0
 
 
@@ -324,7 +325,7 @@ def edit_during_the_jitter(story: Story) -> None:
     _reach_the_next_tick(story, edited)
     never = cron.Schedule("@every 36500d", every_us=36_500 * DAY_US)
     story.send(session, cron.Put(edited, never, policy), cron.Pause(paused, True))
-    _set_clock(story, story.wall_ns + 50 * SECOND_NS)
+    set_clock(story, story.wall_ns + 50 * SECOND_NS)
     assert [_states(story, job) for job in jobs] == ([["FIRED"], ["SKIPPED"]] if _is_new(story) else [[], []])
     story.send(session, *map(cron.Delete, jobs))
 
@@ -366,10 +367,10 @@ def fire_in_a_burst(story: Story) -> None:
     story.send(session, cron.Register(("burst",), limits=(cron.Limits("burst", 1),)))
     story.send(session, *(cron.Put(job, EACH_100_S, cron.Policy("any", grace=1.0), cron.Plan("burst")) for job in jobs))
     due_ns = _fsm(story, cron.CRON).stands[jobs[0]].next_us * 1_000
-    _set_clock(story, due_ns - 1)
+    set_clock(story, due_ns - 1)
     story.more_timers = ONE_TIMER
     while not _states(story, jobs[-1]):
-        _set_clock(story, story.wall_ns + SECOND_NS * 9 // 10)
+        set_clock(story, story.wall_ns + SECOND_NS * 9 // 10)
     _finish_passes(story)
     assert [_states(story, job) for job in jobs] == [["FIRED"]] * 3 and _fsm(story, cron.CRON).burst
     story.send(session, *map(cron.Delete, jobs))
@@ -411,14 +412,14 @@ def retry_after_a_stop(story: Story) -> None:
 
 def expire_a_one_off_schedule(story: Story) -> None:
     """Delete a one-off schedule 30 days after its run. If it is put again, it does not run again."""
-    session, job, at_us = story.open(), "reminder", _next_second(story) // 1_000 + cron.SECOND_US
+    session, job, at_us = story.open(), "reminder", next_second(story) // 1_000 + cron.SECOND_US
     put = cron.Put(job, cron.Schedule("once", at_us=at_us), cron.Policy("any"), cron.Plan("remind once"))
     story.send(session, cron.Register(("remind once",)), put)
     _reach_the_next_tick(story, job)
     token = story.send(session, cron.Serve()).token
     story.send(session, cron.Begin(token), cron.Finish(token))
     for after_us, states in ((30 * DAY_US - 1, ["OK"]), (30 * DAY_US, [])):
-        _set_clock(story, (at_us + after_us) * 1_000)
+        set_clock(story, (at_us + after_us) * 1_000)
         _finish_passes(story)
         assert _states(story, job) == states
     story.send(session, put)
@@ -619,17 +620,6 @@ def _error(story: Story, session: int, command: Command[Any]) -> str | None:
     return None if outcome.kind is AnswerKind.VALUE else errors.decode(outcome.data).code
 
 
-def _set_clock(story: Story, wall_ns: int) -> None:
-    """Move only the wall clock, so that no session expires."""
-    story.wall_ns = wall_ns
-    story.propose(system.Tick())
-
-
-def _next_second(story: Story) -> int:
-    _set_clock(story, (story.machine.state.wall_ns // SECOND_NS + 1) * SECOND_NS)
-    return story.wall_ns
-
-
 def _finish_passes(story: Story) -> None:
     story.more_timers = 0
     while story.machine.system.passes:
@@ -655,7 +645,7 @@ def _states(story: Story, job: str) -> list[str]:
 
 
 def _reach_the_next_tick(story: Story, job: str) -> int:
-    _set_clock(story, _fsm(story, cron.CRON).stands[job].next_us * 1_000)
+    set_clock(story, _fsm(story, cron.CRON).stands[job].next_us * 1_000)
     _finish_passes(story)
     return story.wall_ns
 
