@@ -40,6 +40,7 @@ from tauraft.server.sql.json_text import MACROS
 from tauraft.server.sql.past_views import (
     HISTORY_VIEWS,
     PAST_MACRO,
+    UNCOVER_HISTORY,
     PastViews,
     completing_macro,
     create_view,
@@ -159,6 +160,7 @@ class Database:
         self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
         self._writer.execute(_TABLES + MACROS)
         self._writer.execute(completing_macro({}, {}))
+        self._writer.execute(UNCOVER_HISTORY)  # only for this connection, which binds each view that it creates
         self.set_history([])
         self._writer.execute(PAST_MACRO)
         if directory is not None:
@@ -385,7 +387,6 @@ class Cursor:
             past = PastViews(cursor)
             if question.as_of is not None:
                 self._database.show_state(past, question.as_of)
-            past.hide_history()
             try:
                 return self._fetch(question, past)
             except duckdb.CatalogException as error:

@@ -31,9 +31,11 @@ _CHANGES: Final = f"""
 """
 _AS_OF: Final = "getvariable('tauraft_as_of')"  # NULL in a query of the present
 _IS_SHOWN: Final = f"view <> '{RESHAPED}' AND ({_AS_OF} IS NULL OR revision <= {_AS_OF})"
-# A cursor sets these variables, which reach ``history`` also where a plugin's view reads it.
+# A cursor sets these variables, which reach ``history`` also where a plugin's view reads it. Until it has run
+# ``UNCOVER_HISTORY``, a query that reads ``history`` fails when it is bound.
+UNCOVER_HISTORY: Final = "SET VARIABLE tauraft_source = 'internal.changes'"
 HISTORY_VIEWS: Final = {
-    "history": f"""{_CHANGES} query_table(coalesce(getvariable('tauraft_source'), 'internal.changes')))
+    "history": f"""{_CHANGES} query_table(coalesce(getvariable('tauraft_source'), '{_NO_HISTORY}')))
         WHERE revision > coalesce(getvariable('tauraft_since'), 0) AND {_IS_SHOWN}""",
     "partial_history": f"{_CHANGES} internal.changes) WHERE {_IS_SHOWN}",
 }
@@ -73,10 +75,6 @@ class PastViews:
             rows = _unreadable(owners[view], revision)
             self._cursor.execute(f"SET VARIABLE {identifier(_refusal_variable(view))} = {literal(rows)}")
 
-    def hide_history(self) -> None:
-        """Make a query that reads ``history`` fail when it is bound, until ``show_history`` has been called."""
-        self._cursor.execute(f"SET VARIABLE tauraft_source = '{_NO_HISTORY}'")
-
     def show_history(self, since: int | datetime | None, horizon: int | None) -> tuple[int, datetime | None]:
         """Make ``history`` begin after ``since``, or else after ``horizon``. Return that revision, and its time."""
         remedy = ". Pass that revision or a later time as since, or query partial_history"
@@ -87,7 +85,7 @@ class PastViews:
         if since is None and self._as_of is not None and self._as_of < revision:
             raise self._compacted("as_of is too old for history", "", revision)
         self._needed = min(revision, revision if self._as_of is None else self._as_of)
-        self._cursor.execute(f"RESET VARIABLE tauraft_source; SET VARIABLE tauraft_since = {revision}")
+        self._cursor.execute(f"{UNCOVER_HISTORY}; SET VARIABLE tauraft_since = {revision}")
         return revision, since if isinstance(since, datetime) else _time_of(self._first_us_after(revision))
 
     def must_not_be_removed(self, error: Exception) -> None:
