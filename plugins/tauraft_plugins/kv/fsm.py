@@ -458,7 +458,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         with_values, size, skipped = isinstance(query, Items), 0, 0
         at_revision = None if query.cursor is None else revision
         for key, row in rows:
-            if _was_overdue(row, at_revision, context):
+            if row.expires_ns is not None and _was_overdue(row, at_revision, context):  # most keys need no call
                 if (skipped := skipped + 1) > MAX_SKIPPED:
                     return found, revision, f"{revision}:{key}"
                 continue
