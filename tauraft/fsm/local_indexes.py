@@ -133,6 +133,15 @@ class LocalIndex:
         """Follow a change of the table that cannot be refused. ``row`` may be ``ABSENT``."""
         self.put(key, None if row is ABSENT else self._entry_or_fault(key, row))
 
+    def update_all(self, batch: list[tuple[Any, Any]]) -> None:
+        """Follow many changes as ``update`` does. No row may be ``ABSENT``."""
+        if plain := {entry[0][1]: entry for entry in self._plain_entries(batch)}:
+            for key, _ in batch:
+                self.put(key, plain.get(key))
+        else:
+            for key, row in batch:
+                self.update(key, row)
+
     def build(self, rows: dict[Any, Any], on_progress: Callable[[], object] = lambda: None) -> None:
         """Fill the empty index with ``rows``, which its table has or is about to adopt.
 

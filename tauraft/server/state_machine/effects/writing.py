@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
+from itertools import batched
+from operator import add
 from typing import Any
 
 from tauraft.errors import PluginMissing
 from tauraft.fsm import Table
-from tauraft.fsm.tables import ABSENT, Change
+from tauraft.fsm.tables import ABSENT, MANY_ROWS, PROGRESS_ROWS, Change
+from tauraft.fsm.tables.kept import StoredCodec
 from tauraft.fsm.tables.uncollected import untrack
 from tauraft.fsm.tables.undeclared import undeclared_table
 from tauraft.server.state_machine.batch import Batch
@@ -75,27 +79,29 @@ class EffectsWriter:
         self._report(effects)
 
     def _write_rows(self, rows: Sequence[EncodedRow], tables: Sequence[Table[Any, Any]]) -> list[Change]:
+        written = _write_in_bulk(rows, tables) if len(rows) >= MANY_ROWS else {}
         changes = []
-        for place, key_data, data in rows:
-            table = tables[place]
-            key = table.key_codec.decode(key_data)
-            old = ABSENT
-            if type(data) is list:
-                old = table.rows.get(key, ABSENT)
-                data = None if old is ABSENT else patched(table.row_codec.encode_accepted(old), data)
-                if data is None:
-                    self._fits = False
-                    continue
-            if data is None:
-                change = table.name, key, table.put_accepted(key, ABSENT), ABSENT
-            else:
-                row = table.row_codec.decode(data)
-                if old is not ABSENT:
-                    share_fields(old, row)
-                change = table.name, key, table.put_accepted(key, row, len(key_data) + len(data)), row
-            untrack(change)
-            changes.append(change)
+        for position, (place, key_data, data) in enumerate(rows):
+            if change := written.get(position) or self._write_row(tables[place], key_data, data):
+                untrack(change)
+                changes.append(change)
         return changes
+
+    def _write_row(self, table: Table[Any, Any], key_data: bytes, data: Any) -> Change | None:
+        key = table.key_codec.decode(key_data)
+        if data is None:
+            return table.name, key, table.put_accepted(key, ABSENT), ABSENT
+        old = ABSENT
+        if type(data) is list:
+            old = table.rows.get(key, ABSENT)
+            data = None if old is ABSENT else patched(table.row_codec.encode_accepted(old), data)
+            if data is None:
+                self._fits = False
+                return None
+        row = table.row_codec.decode(data)
+        if old is not ABSENT:
+            share_fields(old, row)
+        return table.name, key, table.put_accepted(key, row, len(key_data) + len(data)), row
 
     def _table_named(self, name: str) -> Table[Any, Any]:
         runner, state = self._runner, self._state
@@ -123,3 +129,28 @@ class EffectsWriter:
             runner.diagnostics.explanations.keep(*explanation)
         runner.counts.quota_refusals += effects.metrics[0]
         runner.counts.evicted_records += effects.metrics[1]
+
+
+def _write_in_bulk(rows: Sequence[EncodedRow], tables: Sequence[Table[Any, Any]]) -> dict[int, Change]:
+    """Write the whole rows of each third-party table that gets many, and return their changes by position in ``rows``.
+
+    Decoding and indexing them together is faster. No key occurs twice in ``rows``, so the order of the
+    writes does not matter.
+    """
+    positions_of = defaultdict[int, list[int]](list)
+    for position, (place, _, data) in enumerate(rows):
+        if type(data) is bytes:
+            positions_of[place].append(position)
+    changes = {}
+    for place, positions in positions_of.items():
+        table = tables[place]
+        key_codec, row_codec = table.key_codec, table.row_codec
+        if len(positions) < MANY_ROWS or type(key_codec) is not StoredCodec or type(row_codec) is not StoredCodec:
+            continue
+        for batch in batched(positions, PROGRESS_ROWS, strict=False):
+            _, key_data, row_data = zip(*map(rows.__getitem__, batch), strict=True)
+            pairs = list(zip(key_codec.decode_all(key_data), row_codec.decode_all(row_data), strict=True))
+            old_rows = table.put_all_accepted(pairs, map(add, map(len, key_data), map(len, row_data)))
+            for position, (key, row), old in zip(batch, pairs, old_rows, strict=True):
+                changes[position] = table.name, key, old, row
+    return changes

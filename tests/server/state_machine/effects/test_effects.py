@@ -19,6 +19,7 @@ from tauraft.server.state_machine.sessions.store import Sender
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import Acquire
+from tests.server.state_machine.effects import mixed_code
 from tests.server.state_machine.effects.harness import Preparing, frames_of, whole_state
 from tests.server.state_machine.effects.shop import Borrow, Shop
 
@@ -73,6 +74,21 @@ def test_preparing_changes_nothing_and_writing_gives_the_state_of_a_direct_run(r
             case _:
                 replies.append((session, session.run(any_command(), wait_s=random.choice([0, 2]))))
     assert sum(reply.is_done and reply.outcome.kind is AnswerKind.VALUE for _, reply in replies) > 10
+
+
+def test_a_command_with_many_rows_reports_its_changes_in_the_order_of_its_writes():
+    def write(fsm):
+        for number in range(100):
+            fsm.emails[number] = "a"
+            fsm.notes["n", -number] = mixed_code.Note("b")
+            if number % 10 == 0:
+                fsm.emails.pop(number + 1_000, None)
+
+    replica = Preparing(mixed_code.WithNotes)  # this compares the frames with those of a direct run
+    for act in (lambda fsm: fsm.emails.update(dict.fromkeys(range(50, 1_100), "old")), write):
+        mixed_code.ACTS[:] = [act, act]
+        _ = replica.open().run(mixed_code.Act()).value
+    assert len(replica.follower.runner.changes[0].changes) == 210
 
 
 def test_a_handler_runs_once_and_need_not_be_deterministic():

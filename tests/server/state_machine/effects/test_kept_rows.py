@@ -57,6 +57,17 @@ def test_a_snapshot_of_old_code_has_the_bytes_that_new_code_wrote(members):
     assert dict(again.tables[ORDERS]) == {"held": HELD, "paid": PAID, "plain": NEW.Order(3)}
 
 
+def test_old_code_keeps_the_bytes_of_many_rows_that_one_command_wrote(members):
+    def store_all(fsm, *_):
+        for number in range(120):
+            fsm.orders[f"o{number}"] = (PAID, HELD, NEW.Order(3))[number % 3]
+            fsm.totals[f"c{number}", (NEW.State.open, NEW.State.held)[number % 2]] = number
+
+    _ = members.run(members.new, store_all).value
+    assert len(members.old.tables[ORDERS]) == 122
+    assert sorted(snapshot_of(members.old)[1]) == sorted(snapshot_of(members.new)[1])
+
+
 def test_old_code_sees_an_ordinary_row_without_the_new_fields(members):
     row = on_old(members, lambda fsm: fsm.orders["paid"])
     lines = tuple(OLD.Line(line.item, 1) for line in PAID.lines)

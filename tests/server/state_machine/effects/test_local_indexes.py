@@ -43,6 +43,18 @@ def test_each_member_indexes_the_writes_of_any_leader_with_its_own_function():
     assert members.machine.digests() == members.follower.digests()
 
 
+def test_many_rows_of_one_command_enter_move_in_and_leave_the_index():
+    members = Members(Club, indexed(lambda email: email or None))
+    write(members, {key: f"a{key % 2}" for key in range(2_400)})
+    write(members, {key: ("", "a1", "b")[key % 3] for key in range(300)})
+    rows = club(members.machine).emails
+    assert list(club(members.follower).by_email.range()) == sorted(
+        [(key, email) for key, email in rows.items() if email], key=lambda pair: pair[::-1]
+    )
+    write(members, dict.fromkeys(rows, ""))
+    assert len(club(members.follower).by_email) == 0
+
+
 def test_a_snapshot_has_no_entries_and_loading_it_builds_the_index():
     members = Members(indexed(str), Club)
     write(members, {key: f"A{key % 7}" for key in range(100)})
@@ -114,11 +126,12 @@ FAULTS = {"raises": lambda: 1 / 0, "exits": sys.exit, "wrong type": int, "impure
 
 
 @pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
-@pytest.mark.parametrize("source", ["effects", "snapshot"])
+@pytest.mark.parametrize("source", ["effects", "many effects", "snapshot"])
 def test_lookups_fail_while_a_row_cannot_be_indexed(fault, source):
     faulty = indexed(lambda email: fault() if email.startswith("bad") else email)
     members = Members(Club, faulty)
-    write(members, {1: "a", 2: "bad", 3: "bad"})
+    others = dict.fromkeys(range(10, 100), "other") if source == "many effects" else {}
+    write(members, {1: "a", 2: "bad", 3: "bad"} | others)
     if source == "snapshot":
         members.follower = restarted(members.machine, faulty)
     members.swap()
