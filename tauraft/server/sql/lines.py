@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -61,7 +61,14 @@ def change_blocks(
     size = 0
     last: RevisionChanges | None = None
     # Each key's latest row is remembered with its JSON, because that is the old row of the key's next change.
-    written: dict[tuple[str, Any], tuple[Any, bytes]] = {}
+    written: dict[tuple[str, Any], tuple[bytes, Any, bytes]] = {}
+
+    @cache
+    def writers_of(table: str) -> tuple[str, ToJSON, ToJSON]:
+        if (shape := shapes.get(table)) is not None:
+            return shape.view, shape.key_to_json, shape.row_to_json
+        untyped: ToJSON = encoded_to_json if table in undeclared else any_to_json
+        return view_name(table), untyped, untyped
 
     def take(completed: RevisionChanges | None) -> Block:
         nonlocal size
@@ -73,34 +80,35 @@ def change_blocks(
     for revision, of_revision in groupby(frames, attrgetter("revision")):
         if size >= BLOCK_BYTES:
             yield take(last)
-        merged: dict[tuple[str, Any], tuple[int, Any, Any, bytes]] = {}
+        merged: dict[tuple[str, Any], tuple[bytes, Any, Any, bytes]] = {}
         # One revision may have several frames, for example when a grant or an answer causes further changes.
         for last in of_revision:
-            at_us = last.wall_ns // 1_000
+            start = b"%d\t%d\t" % (revision, last.wall_ns // 1_000)
             ending = _ending(last.command, last.sender) if has_origins and (last.command or last.sender) else b"\n"
             for table, key, old, new in last.changes:
                 if not table.startswith(_SYSTEM_TABLES):
-                    first = merged.get((table, key))
-                    merged[table, key] = (at_us, old if first is None else first[1], new, ending)
+                    row = table, key
+                    merged[row] = start, merged[row][1] if row in merged else old, new, ending
                 elif table == UPGRADE:
                     kept = " ".join(sorted(map(view_name, old)))
-                    fields.append(f"{revision}\t{at_us}\t{RESHAPED}\t{key}\t{kept}\t\n".encode())
-                    fields += (f"{revision}\t{at_us}\t{view_name(one)}\t\t\t".encode() + ending for one in sorted(new))
-        for (table, key), (at_us, old, new, ending) in merged.items():
+                    fields.append(start + f"{RESHAPED}\t{key}\t{kept}\t\n".encode())
+                    fields += (start + f"{view_name(one)}\t\t\t".encode() + ending for one in sorted(new))
+        for row, (start, old, new, ending) in merged.items():
             if size >= 2 * BLOCK_BYTES:
                 yield take(None)
-            shape = shapes.get(table)
-            view = view_name(table) if shape is None else shape.view
-            untyped: ToJSON = encoded_to_json if table in undeclared else any_to_json
-            key_to_json, row_to_json = (untyped, untyped) if shape is None else (shape.key_to_json, shape.row_to_json)
-            previous, before = written.get((table, key), (ABSENT, b""))
+            view, key_to_json, row_to_json = writers_of(row[0])
+            # Most rows are deleted soon after they were written, so their keys need no second conversion either.
+            named, previous, before = written.get(row) or (
+                f"{view}\t{_json(key_to_json, row[1])}\t".encode(),
+                ABSENT,
+                b"",
+            )
             if previous is not old:
                 before = b"" if old is ABSENT else _json(row_to_json, old).encode()
             after = b"" if new is ABSENT else _json(row_to_json, new).encode()
-            written[table, key] = new, after
-            start = f"{revision}\t{at_us}\t{view}\t{_json(key_to_json, key)}\t".encode()
-            fields += (start, before, b"\t", after, ending)
-            size += len(start) + len(before) + len(after) + len(ending) + 1
+            written[row] = named, new, after
+            fields += (start, named, before, b"\t", after, ending)
+            size += len(start) + len(named) + len(before) + len(after) + len(ending) + 1
     if last is not None:
         yield take(last)
 
