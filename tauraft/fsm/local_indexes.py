@@ -179,8 +179,10 @@ class LocalIndex:
         if has_kept(keys + rows):
             return []
         try:
-            values = list(map(self._function, keys, rows))
-            if values != list(map(self._function, keys, rows)):
+            # Each row gets its two calls in a row, as in ``_entry``, so that both notice the same impure functions.
+            twice = zip(map(self._function, keys, rows), map(self._function, keys, rows), strict=True)
+            values, again = zip(*twice, strict=True)
+            if values != again:
                 return []
             found = [entry for entry in zip(values, keys, strict=True) if entry[0] is not None]
             encoded = encode_plain(self.entries.key_codec.schema, found)

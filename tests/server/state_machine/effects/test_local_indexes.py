@@ -152,6 +152,14 @@ def test_lookups_fail_while_a_row_cannot_be_indexed(fault, source):
     assert (found(members.machine, "a"), members.machine.code_warnings()) == ([1, 3], [])
 
 
+def test_a_function_that_alternates_between_two_values_indexes_none_of_many_rows():
+    values = itertools.cycle("ab")
+    members = Members(Club, indexed(lambda email: next(values)))
+    write(members, dict.fromkeys(range(100), "a"))
+    with pytest.raises(Refused, match="lacks the row 0 and 99 more"):
+        club(members.follower).by_email.first()
+
+
 def test_a_row_loses_its_entry_even_if_the_function_now_gives_another_value():
     suffix = ["-before"]
     members = Members(indexed(lambda email: email + suffix[0]), Club)
