@@ -195,6 +195,23 @@ async def test_a_cancellation_inside_a_function_of_asyncio_is_the_blocks_own():
     assert await is_swallowed(body)
 
 
+@pytest.mark.parametrize("start", [asyncio.create_task, asyncio.gather])
+async def test_the_cancellation_of_a_block_that_awaits_the_task_gets_through(start):
+    outer = BlockScope(spares_cleanup=True)
+    swallowed = []
+
+    async def work():
+        inner = BlockScope(spares_cleanup=True)
+        with ExitStack() as stack:
+            stack.push(lambda kind, error, trace: swallowed.append(inner.end(error)))
+            soon(outer.cancel, inner.cancel)
+            await wait_long()
+
+    with pytest.raises(asyncio.CancelledError) as cancelled:
+        await start(work())
+    assert outer.end(cancelled.value) and swallowed == [False]
+
+
 async def test_a_cancellation_of_an_enclosing_scope_gets_through():
     with anyio.CancelScope() as outer:
         scope = BlockScope()
