@@ -23,6 +23,7 @@ from weakref import ref
 from tauraft import errors
 from tauraft.engine.bridge import Work
 from tauraft.engine.bridge.scopes import has_ended, scope_here, thread_number
+from tauraft.engine.ownership import Acquisitions
 from tauraft.engine.running_blocks import blocks_here
 from tauraft.fsm.tables.uncollected import never_collect
 from tauraft.util.late_imports import import_late
@@ -123,7 +124,7 @@ class Use(ref[Held]):
     is_closed: bool
     number: int
     outer: Use | None
-    scope: int  # the acquiring task or thread
+    scope: int  # the acquiring task or thread, until ``take_over``
     ties: Ties | None  # set by the first write
     until_pruning: int
 
@@ -131,13 +132,18 @@ class Use(ref[Held]):
     def is_open(self) -> bool:
         return not self.is_closed and self() is not None
 
+    def take_over(self) -> None:
+        """Make this use the caller's, who is about to end the hold outside any block, and may have been handed it."""
+        self.scope = Acquisitions.caller(scope_here())
+
     def uncommitted(self) -> Ties | None:
         """Return the ties to the transactions that the release must respect, or None if there are none."""
         ties = self.ties
         if ties is None or self.is_closed or not ties.held._tenure.is_own:
             return None
         for transaction, writer in tuple(ties.writers.items()):
-            if not transaction.has_writes() or (writer != self.scope and self._is_outlived_by(transaction, writer)):
+            # ``has_writes`` comes last, because it must not read a session that another thread is using.
+            if (writer != self.scope and self._is_outlived_by(transaction, writer)) or not transaction.has_writes():
                 ties.writers.pop(transaction, None)
         return ties if any(not transaction.is_excused for transaction in tuple(ties.writers)) else None
 

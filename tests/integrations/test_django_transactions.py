@@ -209,6 +209,15 @@ def test_a_transaction_does_not_wait_for_the_permits_that_it_keeps(cluster):
             cluster.semaphore("stock", 3).acquire(count=3)
 
 
+def test_a_transaction_does_not_keep_a_permit_that_it_has_handed_to_a_worker(cluster):
+    with ThreadPoolExecutor(1) as worker, atomic():
+        permit = HOLDS["semaphore"](cluster).acquire()
+        sell()
+        worker.submit(permit.release).result()
+        assert is_free(cluster, HOLDS["semaphore"])
+    assert sold() == 1
+
+
 def test_a_rollback_to_a_savepoint_frees_only_the_locks_whose_writes_it_undoes(cluster):
     with atomic():
         with cluster.lock("till"):

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from copy import copy
+from functools import partial
 
 import pytest
 
@@ -156,6 +157,77 @@ def test_a_pool_thread_that_holds_a_lock_for_one_request_may_write_for_another(c
         pool.submit(copy_context().run, session.add, Sale()).result()
         hold.release()
     assert sold(engine) == 1
+
+
+ENDINGS = {
+    "lock": lambda cluster: cluster.lock("stock").acquire().release,
+    "semaphore": lambda cluster: cluster.semaphore("stock", 1).acquire().release,
+    "term": lambda cluster: cluster.election("stock").campaign().resign,
+    "claim": lambda cluster: cluster.queue("sales").claim().ack,
+    "claims": lambda cluster: partial(cluster.queue("sales").ack_many, cluster.queue("sales").claim_many(1)),
+}
+
+
+@each_write
+@pytest.mark.parametrize("acquire", ENDINGS.values(), ids=ENDINGS)
+def test_a_worker_may_end_a_hold_while_its_acquirer_is_writing(cluster, engine, acquire, write):
+    cluster.queue("sales").put("a")
+    end = acquire(cluster)
+    with ThreadPoolExecutor(1) as worker, Session(engine) as session, session.begin():
+        write(session)
+        worker.submit(end).result()
+    assert sold(engine) == 1
+
+
+def leave(hold):
+    with hold:
+        pass
+
+
+@pytest.mark.parametrize("end", [leave, lambda partition: partition.release()], ids=["block", "release"])
+def test_a_worker_may_end_a_partition_while_its_acquirer_is_writing(cluster, engine, end):
+    with cluster.partitioner("sales", 1) as partitioner, ThreadPoolExecutor(1) as worker:
+        partition = partitioner.next()
+        with Session(engine) as session, session.begin():
+            session.add(Sale())
+            worker.submit(end, partition).result()
+    assert sold(engine) == 1
+
+
+def test_a_worker_cannot_commit_after_the_block_of_a_partition_that_it_was_handed(cluster, engine):
+    def work(partition):
+        with Session(engine) as session, session.begin(), partition:
+            session.add(Sale())
+
+    with cluster.partitioner("sales", 1) as partitioner, ThreadPoolExecutor(1) as worker, refused():
+        worker.submit(work, partitioner.next()).result()
+
+
+def test_another_thread_cannot_end_a_block_with_uncommitted_writes(cluster, engine):
+    cluster.queue("sales").put("a")
+    with cluster.queue("sales").claim() as claim, cluster.lock("stock") as hold, Session(engine) as session:
+        session.add(Sale())
+        for end in (claim.ack, hold.release):
+            with ThreadPoolExecutor(1) as other, refused():
+                other.submit(end).result()
+
+
+@pytest.mark.parametrize("helper", [asyncio.shield, asyncio.gather])
+def test_a_helper_task_ends_a_hold_on_behalf_of_its_caller(engine, helper):
+    async def handler(session):
+        async with AsyncMemoryCluster() as cluster:
+            queue = cluster.queue("sales")
+            await queue.put("a")
+            claim, lock = await queue.claim(), cluster.lock("stock")
+            await lock.acquire()
+            permit, term = await cluster.semaphore("till", 1).acquire(), await cluster.election("shop").campaign()
+            session.add(Sale())
+            for end in (claim.ack, partial(queue.ack_many, [claim]), lock.release, permit.release, term.resign):
+                with refused():
+                    await helper(end())
+
+    with Session(engine) as session:
+        asyncio.run(handler(session))
 
 
 def test_a_write_in_a_thread_of_an_async_block_is_refused(engine):
