@@ -209,6 +209,22 @@ def test_a_transaction_does_not_wait_for_the_permits_that_it_keeps(cluster):
             cluster.semaphore("stock", 3).acquire(count=3)
 
 
+def test_a_transaction_gets_more_permits_of_an_enlarged_semaphore(cluster):
+    cluster.semaphore("stock", 2).resize(3)
+    with atomic():
+        with cluster.semaphore("stock", 2):
+            sell()
+        with cluster.semaphore("stock", 2).acquire(count=2):
+            assert cluster.semaphore("stock", 2).info().available == 0
+
+
+def test_trying_for_more_permits_than_a_transaction_has_left_returns_none(cluster):
+    with atomic():
+        with cluster.semaphore("stock", 2):
+            sell()
+        assert cluster.semaphore("stock", 2).try_acquire(count=2) is None
+
+
 def test_a_transaction_does_not_keep_a_permit_that_it_has_handed_to_a_worker(cluster):
     with ThreadPoolExecutor(1) as worker, atomic():
         permit = HOLDS["semaphore"](cluster).acquire()
