@@ -305,7 +305,7 @@ class DatabaseTransaction:
         for use in _open_uses():
             held, is_own = use(), use.scope == here
             if held is None or (use.ties is not None and use.ties.writers.get(self) == use.scope):
-                self.is_excused = False
+                self._end_excuse()
                 continue
             tenure = held._tenure
             if not tenure.is_own:
@@ -318,7 +318,13 @@ class DatabaseTransaction:
                 self._tied.append(ties)
                 self._holds.append(held)
                 self._undo.append(partial(self._untie, ties))
-            ties.writers[self], self.is_excused = here if is_own else other, False
+            ties.writers[self] = here if is_own else other
+            self._end_excuse()
+
+    def _end_excuse(self) -> None:
+        if self.is_excused:
+            self.is_excused = False
+            self._undo.append(partial(setattr, self, "is_excused", True))
 
     def note_release(self, ties: Ties) -> None:
         self._holds.append(ties.held)

@@ -151,6 +151,15 @@ def test_a_session_may_commit_into_an_outer_transaction_that_never_commits(clust
     assert sold(engine) == 0
 
 
+def test_a_session_may_roll_back_after_it_has_committed_into_an_outer_transaction(cluster, engine):
+    with engine.connect() as connection, connection.begin() as outer:
+        with Session(connection, join_transaction_mode="create_savepoint") as session, cluster.lock("stock"):
+            for end in (session.commit, session.rollback):
+                session.execute(insert(Sale))
+                end()
+        outer.rollback()
+
+
 def test_a_pool_thread_that_holds_a_lock_for_one_request_may_write_for_another(cluster, engine):
     with ThreadPoolExecutor(1) as pool, Session(engine) as session, session.begin():
         hold = pool.submit(copy_context().run, cluster.lock("stock").acquire).result()
