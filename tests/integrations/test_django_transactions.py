@@ -234,6 +234,17 @@ def test_a_transaction_does_not_keep_a_permit_that_it_has_handed_to_a_worker(clu
     assert sold() == 1
 
 
+def test_a_transaction_keeps_a_reentrant_lock_that_another_thread_releases_last(cluster):
+    lock = cluster.lock("stock", reentrant="session")
+    with ThreadPoolExecutor(1) as other, atomic():
+        with lock:
+            sell()
+            hold = other.submit(lock.acquire).result()
+        other.submit(hold.release).result()
+        assert not is_free(cluster, HOLDS["lock"])
+    assert is_free(cluster, HOLDS["lock"])
+
+
 def test_a_rollback_to_a_savepoint_frees_only_the_locks_whose_writes_it_undoes(cluster):
     with atomic():
         with cluster.lock("till"):

@@ -171,7 +171,6 @@ def test_a_pool_thread_that_holds_a_lock_for_one_request_may_write_for_another(c
 ENDINGS = {
     "lock": lambda cluster: cluster.lock("stock").acquire().release,
     "semaphore": lambda cluster: cluster.semaphore("stock", 1).acquire().release,
-    "term": lambda cluster: cluster.election("stock").campaign().resign,
     "claim": lambda cluster: cluster.queue("sales").claim().ack,
     "claims": lambda cluster: partial(cluster.queue("sales").ack_many, cluster.queue("sales").claim_many(1)),
 }
@@ -186,6 +185,32 @@ def test_a_worker_may_end_a_hold_while_its_acquirer_is_writing(cluster, engine, 
         write(session)
         worker.submit(end).result()
     assert sold(engine) == 1
+
+
+@pytest.mark.parametrize("through", ["election", "term"])
+def test_a_leader_cannot_commit_after_another_thread_has_resigned(cluster, engine, through):
+    election = cluster.election("shop")
+    term = election.campaign()
+    with ThreadPoolExecutor(1) as other, Session(engine) as session:
+        session.add(Sale())
+        with refused():
+            other.submit(election.resign if through == "election" else term.resign).result()
+        with refused():
+            session.commit()
+
+
+def test_middleware_that_releases_a_lock_in_another_task_acts_for_the_acquirer(cluster, engine):
+    async def after_request():
+        lock.release()
+
+    async def request(session):
+        lock.acquire()
+        session.add(Sale())
+        await asyncio.create_task(after_request())
+
+    lock = cluster.lock("stock")
+    with Session(engine) as session, refused():
+        asyncio.run(request(session))
 
 
 def leave(hold):
