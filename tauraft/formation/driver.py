@@ -162,6 +162,7 @@ class Formation:
         has_cluster_ended: Callable[[], bool] = lambda: False,
         is_superseded: Callable[[bytes], bool] = lambda cluster_id: False,
         check_founding: Callable[[], object] = lambda: None,
+        why_only_joining: Callable[[], str] = lambda: "",
     ) -> None:
         """Prepare formation for one namespace, and start answering formation messages.
 
@@ -179,6 +180,8 @@ class Formation:
         - ``is_superseded`` returns whether the members of a cluster are to be ignored, because it has a successor.
         - ``check_founding`` is called before the node founds a cluster alone, and before it stores anything about that
           cluster. It refuses by raising ``DataDirectoryError``.
+        - ``why_only_joining`` returns why the node must not help other nodes to found a cluster, or "" if it may. The
+          node then waits, because one of them may yet start with the cluster's data (SAFETY 112).
         """
         self._transport = transport
         self._namespace = namespace
@@ -191,7 +194,7 @@ class Formation:
         self._age_s = age_s
         self._waiting, self._keep_keys = waiting, keep_keys
         self._ask_backups, self._has_cluster_ended, self._is_superseded = ask_backups, has_cluster_ended, is_superseded
-        self._check_founding = check_founding
+        self._check_founding, self._why_only_joining = check_founding, why_only_joining
         self._peers: dict[str, _Peer] = {}
         self._places = Places(namespace, transport.resolve, self._active_age_s)
         self._genesis = store.load_genesis()
@@ -398,6 +401,8 @@ class Formation:
                 step = steps.with_backups(step, self._leader_in_reach() or self._ask_backups(), own)
             if isinstance(step, steps.StartAlone) or (isinstance(step, steps.Propose) and len(step.acceptors) == 1):
                 self._check_founding()
+            elif isinstance(step, steps.WriteGenesis | steps.Propose | steps.DeferTo):
+                step = steps.Wait(objection) if (objection := self._why_only_joining()) else step
             formed = await self._perform(step)
             if formed is not None:
                 if not isinstance(step, steps.ContactKnownMembers | steps.JoinCluster):
@@ -564,6 +569,8 @@ class Formation:
         match message:
             case messages.Prepare(ballot, expect, known) | messages.Accept(ballot, _, expect, known):
                 if not self._has_looked or not steps.may_vote(self._situation(), expect, known):
+                    return messages.BallotRefused(ballot, None)
+                if self._why_only_joining():
                     return messages.BallotRefused(ballot, None)
             case _:
                 return None

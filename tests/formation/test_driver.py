@@ -60,6 +60,7 @@ class World:
         ask_backups: Callable[[], BackupVerdict] | None = None,
         has_cluster_ended: Callable[[], bool] = lambda: False,
         check_founding: Callable[[], object] = lambda: None,
+        why_only_joining: Callable[[], str] = lambda: "",
     ) -> None:
         """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
@@ -86,6 +87,7 @@ class World:
                 ask_backups=ask_backups,
                 has_cluster_ended=has_cluster_ended,
                 check_founding=check_founding,
+                why_only_joining=why_only_joining,
             )
             formed = await formation.form()
             self.formed[name], self.formations[name] = formed, formation
@@ -152,6 +154,29 @@ def test_nodes_that_may_not_found_a_cluster_alone_found_one_together_and_join_it
     node = partial(world.node, options=Options(expect=3), check_founding=refuse_founding)
     form(world, *(partial(node, name, names[:3], after_s=5.0 * (name == "d")) for name in names))
     assert set(world.formed) == set(names)
+
+
+@pytest.mark.parametrize("expect", [None, 3])
+@pytest.mark.parametrize("objectors", ["a", "c", "abc"])
+@pytest.mark.virtual_clock
+async def test_a_node_that_may_only_join_keeps_others_from_founding_until_a_cluster_appears(
+    objectors: str, expect: int | None
+) -> None:
+    world, names = World(), list("abc")
+    with anyio.fail_after(120):
+        async with anyio.create_task_group() as tasks:
+            for name in names:
+                objection = partial(str, "its data was set aside" if name in objectors else "")
+                options = Options(expect=expect, may_be_alone=False)
+                tasks.start_soon(partial(world.node, name, [*names, "d"], options=options, why_only_joining=objection))
+            await anyio.sleep(30)
+            assert not world.formed
+            assert "its data was set aside" in world.reasons.values()
+            tasks.start_soon(partial(world.node, "d", [], options=Options(force_bootstrap=True)))
+            while len(world.formed) < 4:
+                await anyio.sleep(0.1)
+            tasks.cancel_scope.cancel()
+    assert {formed.genesis.members[0].peer_id for formed in world.formed.values()} == {"d"}
 
 
 class SeesThemRun(StaticDiscoverer):

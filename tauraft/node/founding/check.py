@@ -2,7 +2,7 @@
 
 ``Participant`` uses one ``FoundingCheck`` each time that it takes part in a cluster. A node in memory has no data that a
 second cluster could contradict later, so nothing is checked for it. Only a node that is about to found a cluster alone
-pays for the search.
+pays for the search. One that would found it with others looks only for its own data that was set aside.
 """
 
 from __future__ import annotations
@@ -24,7 +24,15 @@ from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.local_host import LocalHostDiscoverer
 from tauraft.errors import DataDirectoryError
 from tauraft.node.founding import other_homes, settings_record
-from tauraft.node.founding.evidence import Evidence, Intent, MissedFile, missed_settings, why_refused, why_waiting
+from tauraft.node.founding.evidence import (
+    Evidence,
+    Intent,
+    MissedFile,
+    missed_settings,
+    why_not_empty,
+    why_refused,
+    why_waiting,
+)
 from tauraft.storage import pod_disk
 from tauraft.storage.data_dir import encode_namespace, folders_set_aside, is_held, refusal_file
 from tauraft.storage.file_system import RealFileSystem, write_atomically
@@ -45,7 +53,7 @@ class FoundingCheck:
         self._node, self._options, self._discoverers = node, options, discoverers
         self._namespace, self._intent = options.namespace, Intent.of(options, os.environ)
         self._announcement: socket.socket | None = None
-        self._refusal = ""
+        self._refusal, self._has_objected = "", False
         if not node.is_in_memory:
             with suppress(OSError):
                 os.unlink(refusal_file(node.data_dir, self._namespace))
@@ -62,6 +70,12 @@ class FoundingCheck:
             self._refusal = f"no cluster was formed: {reason}"
             _log.error("%s: %s", self._namespace, self._refusal)
             raise DataDirectoryError(self._refusal, path=self._node.data_dir)
+
+    def why_only_joining(self, *, restores: bool) -> str:
+        """Return why this node must not found a cluster together with others, or "" if it may."""
+        folder = "" if self._node.is_in_memory else self._set_aside(restores)
+        self._has_objected |= bool(folder)
+        return folder and why_not_empty(folder, self._node.data_dir)
 
     async def before_resuming(self, waiting: Callable[[str], object]) -> None:
         """Wait while the node of a settings file runs in place of this one's older cluster in the default directory."""
@@ -97,22 +111,21 @@ class FoundingCheck:
         if self._announcement is not None:
             _announcements.discard(self._announcement)
             self._announcement.close()
-        if self._refusal:
-            with suppress(OSError):
+        with suppress(OSError):
+            if self._refusal or self._has_objected:
                 _remove_if_unused(os.path.join(self._node.data_dir, encode_namespace(self._namespace)))
+            if self._refusal:
                 path = refusal_file(self._node.data_dir, self._namespace)
                 write_atomically(RealFileSystem(), path, self._refusal.encode(errors="replace"))
 
     def _gather(self, restores: bool) -> Evidence:
         namespace, data_dir, intent = self._namespace, self._node.data_dir, self._intent
-        # A disposable replica sets its data aside by itself, and the backup folder then decides what it may found.
-        earlier = [] if restores or self._options.disposable else folders_set_aside(data_dir, namespace)
         is_scratch = intent.chose_data_dir and _is_temporary(data_dir)
         return Evidence(
             namespace,
             data_dir,
             intent,
-            set_aside=next((folder for folder in earlier if os.path.exists(os.path.join(folder, MEMBER_FILE))), ""),
+            set_aside=self._set_aside(restores),
             missed_file=self._missed_file() if intent.is_open and not is_scratch else None,
             ends_with_pod=self._node.ends_with_pod and not _is_temporary(data_dir),
             has_unreachable_neighbor=any(
@@ -121,6 +134,14 @@ class FoundingCheck:
             other_home=other_homes.other_directory(namespace) if intent.depends_on_home else "",
             other_process=other_homes.other_process(namespace, data_dir) if intent.depends_on_home else None,
         )
+
+    def _set_aside(self, restores: bool) -> str:
+        """Return a folder with this node's earlier data, whose tokens the new cluster would repeat, or ""."""
+        # A disposable replica sets its data aside by itself, and the backup folder then decides what it may found.
+        if restores or self._options.disposable:
+            return ""
+        earlier = folders_set_aside(self._node.data_dir, self._namespace)
+        return next((folder for folder in earlier if os.path.exists(os.path.join(folder, MEMBER_FILE))), "")
 
     def _missed_file(self) -> MissedFile | None:
         path, settings = unread_file()

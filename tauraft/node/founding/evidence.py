@@ -92,14 +92,19 @@ def why_refused(evidence: Evidence) -> str:
     """Return why the node must not found a cluster alone and what the user can do, or "" if it may."""
     if evidence.set_aside:
         # This applies even with ``expect=1``, which a sole member has in its settings from its first start.
-        return (
-            f"this node's data was set aside in {evidence.set_aside}, and it found no cluster to join. An empty cluster "
-            "would repeat the old one's fencing tokens and ids. Start the other members first, or use `tauraft restore` "
-            "with a backup, or remove `.old-N` from that folder's name, and run `tauraft recover` if it is damaged. To "
-            f"begin empty, delete that folder or move it out of {evidence.data_dir}"
-        )
+        return why_not_empty(evidence.set_aside, evidence.data_dir)
     doubt = _doubt(evidence) if evidence.intent.is_open else ""
     return doubt and f"{doubt}. {_ON_PURPOSE}"
+
+
+def why_not_empty(set_aside: str, data_dir: str) -> str:
+    """Return why a node whose earlier data is in the folder ``set_aside`` begins no empty cluster."""
+    return (
+        f"this node's data was set aside in {set_aside}, and it found no cluster to join. An empty cluster would repeat "
+        "the old one's fencing tokens and ids. Start the other members first, or use `tauraft restore` with a backup "
+        "and the node's --data-dir, or remove `.old-N` from that folder's name, and run `tauraft recover` if it is "
+        f"damaged. To begin empty, delete that folder or move it out of {data_dir}"
+    )
 
 
 def why_waiting(namespace: str, data_dir: str, file: str) -> str:

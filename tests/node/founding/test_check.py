@@ -287,6 +287,49 @@ def test_an_empty_backup_folder_does_not_excuse_data_that_was_set_aside(host: Ho
     assert str(set_aside) in host.refusal(data_dir="node", expect=1, backup_url=host.root / "backups")
 
 
+def test_new_nodes_begin_empty_only_when_the_data_that_one_has_set_aside_is_gone(host: Host, set_aside: Path) -> None:
+    nodes = [host.open(data_dir=name, expect=2) for name in ("node", "fresh")]
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            started = [threads.submit(node.start, 60) for node in nodes]
+            assert str(set_aside) in host.command("--data-dir", "node", "--timeout", "8", "status")[1]
+            assert not any(one.done() for one in started)
+            set_aside.rename(host.root / "kept")
+            assert [one.result().counter("runs").add() for one in started] == [1, 2]
+        finally:
+            for node in nodes:
+                node.close()
+
+
+def test_a_backup_can_be_restored_on_a_node_that_has_waited_for_others(host: Host, set_aside: Path) -> None:
+    nodes = [host.open(data_dir=name, expect=2) for name in ("node", "fresh")]
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            for node in nodes:
+                threads.submit(node.start, 60)
+            assert str(set_aside) in host.command("--data-dir", "node", "--timeout", "8", "status")[1]
+        finally:
+            for node in nodes:
+                node.close()
+    assert host.command("--data-dir", "node", "restore", "backup.tar")[0] == 0
+
+
+def test_nodes_whose_data_was_set_aside_restore_an_automatic_backup_together(host: Host) -> None:
+    (host.root / "backups").mkdir()
+    host.run(data_dir="first", expect=1, backup_url=host.root / "backups")
+    assert host.command("--data-dir", "first", "set-aside")[0] == 0
+    host.run(data_dir="second", expect=1)
+    assert host.command("--data-dir", "second", "set-aside")[0] == 0
+    nodes = [host.open(data_dir=name, expect=2, backup_url=host.root / "backups") for name in ("first", "second")]
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            started = [threads.submit(node.start, 60) for node in nodes]
+            assert [one.result().counter("runs").add() for one in started] == [2, 3]
+        finally:
+            for node in nodes:
+                node.close()
+
+
 def test_a_script_with_a_temporary_directory_ignores_a_settings_file_above_it(host: Host) -> None:
     host.enter("project")
     Path("tauraft.toml").write_text("expect = 3\n")
