@@ -74,8 +74,8 @@ class FoundingCheck:
     def why_only_joining(self, *, restores: bool) -> str:
         """Return why this node must not found a cluster together with others, or "" if it may."""
         folder = "" if self._node.is_in_memory else self._set_aside(restores)
-        self._has_objected |= bool(folder)
-        return folder and why_not_empty(folder, self._node.data_dir)
+        self._has_objected = bool(folder)  # once the node may vote, a genesis may name its incarnation
+        return folder and why_not_empty(folder, self._node.data_dir, waits=True)
 
     async def before_resuming(self, waiting: Callable[[str], object]) -> None:
         """Wait while the node of a settings file runs in place of this one's older cluster in the default directory."""

@@ -97,13 +97,16 @@ def why_refused(evidence: Evidence) -> str:
     return doubt and f"{doubt}. {_ON_PURPOSE}"
 
 
-def why_not_empty(set_aside: str, data_dir: str) -> str:
+def why_not_empty(set_aside: str, data_dir: str, *, waits: bool = False) -> str:
     """Return why a node whose earlier data is in the folder ``set_aside`` begins no empty cluster."""
+    # A node that waits has a new folder. `mv` would put the old one inside that, and the node would then begin empty.
+    first = "stop this node and run `tauraft set-aside` again to clear its new folder, and then " if waits else ""
     return (
-        f"this node's data was set aside in {set_aside}, and it found no cluster to join. An empty cluster would repeat "
-        "the old one's fencing tokens and ids. Start the other members first, or use `tauraft restore` with a backup "
-        "and the node's --data-dir, or remove `.old-N` from that folder's name, and run `tauraft recover` if it is "
-        f"damaged. To begin empty, delete that folder or move it out of {data_dir}"
+        f"this node's data was set aside in {set_aside}, and it found no cluster to join and no automatic backup. An "
+        "empty cluster would repeat the old one's fencing tokens and ids. Start a member that has the data, or check "
+        f"backup_url if you use one. Otherwise {first}use `tauraft restore` with a backup and the node's --data-dir, "
+        "or remove `.old-N` from the old folder's name, and run `tauraft recover` if it is damaged. To begin empty, "
+        f"delete the old folder or move it out of {data_dir}"
     )
 
 

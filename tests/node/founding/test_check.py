@@ -314,6 +314,28 @@ def test_a_backup_can_be_restored_on_a_node_that_has_waited_for_others(host: Hos
     assert host.command("--data-dir", "node", "restore", "backup.tar")[0] == 0
 
 
+def test_nodes_whose_data_was_set_aside_report_a_failing_backup_storage(host: Host, set_aside: Path) -> None:
+    host.run(data_dir="second", expect=1)
+    assert host.command("--data-dir", "second", "set-aside")[0] == 0
+    (host.root / "backups").touch()
+    nodes = [host.open(data_dir=name, expect=2, backup_url=host.root / "backups") for name in ("node", "second")]
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            for node in nodes:
+                threads.submit(node.start, 60)
+            for name in ("node", "second"):
+                status = host.command("--data-dir", name, "--timeout", "8", "status")[1]
+                assert "until it can see whether there is a backup" in status
+        finally:
+            for node in nodes:
+                node.close()
+
+
+def test_a_node_that_waits_says_to_clear_its_new_folder_before_the_old_one_is_renamed() -> None:
+    reason = evidence.why_not_empty("data/raft-app.old-1", "data", waits=True)
+    assert reason.index("stop this node and run `tauraft set-aside`") < reason.index("remove `.old-N`")
+
+
 def test_nodes_whose_data_was_set_aside_restore_an_automatic_backup_together(host: Host) -> None:
     (host.root / "backups").mkdir()
     host.run(data_dir="first", expect=1, backup_url=host.root / "backups")
