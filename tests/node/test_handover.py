@@ -49,6 +49,11 @@ def leak_once():
     with turn:
         is_leaking.clear()
 
+def leave(count):
+    leak_once()
+    for _ in range(count):
+        os.close(leaked.pop())
+
 def recover():
     with turn:
         is_leaking.clear()
@@ -129,3 +134,21 @@ def test_the_node_stays_if_its_standby_lacks_descriptors_too(tmp_path: Path) -> 
         with pytest.raises(tauraft.Unavailable):
             run_script(tmp_path, timeout_s=4 * LASTING_S)
         assert (holder("cluster.state"), standby("cluster.counter('runs').add()")) == ("leader", "3")
+
+
+@pytest.mark.parametrize("spare", [0, 3])
+def test_a_standby_that_lacks_descriptors_takes_over_after_its_shortage(tmp_path: Path, spare: int) -> None:
+    with open_cluster(tmp_path) as holder, worker(tmp_path) as standby:
+        standby(f"leave({spare})")
+        holder.close()
+        assert standby("time.sleep(1), cluster.state") == "(None, 'standby')"
+        standby("recover()")
+        assert standby("cluster.counter('runs').add(), cluster.state") == "(2, 'leader')"
+
+
+def test_a_standby_that_lacks_descriptors_leaves_the_node_to_a_new_process(tmp_path: Path) -> None:
+    with open_cluster(tmp_path) as holder, worker(tmp_path) as standby:
+        standby("leave(3)")
+        holder.close()
+        with open_cluster(tmp_path) as successor:
+            assert (successor.state, standby("cluster.counter('runs').add()")) == ("leader", "2")
