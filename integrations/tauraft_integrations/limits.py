@@ -101,7 +101,8 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return self._cluster.query(Look(key, "fixed")).count
 
     def get_expiry(self, key: str) -> float:
-        return time.time() + self._cluster.query(Look(key, "fixed")).ends_in
+        seen = self._cluster.query(Look(key, "fixed"))
+        return time.time() + seen.ends_in  # a clock that was read before the query would give too early a time
 
     # ---- moving windows ----
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -101,6 +102,23 @@ def test_a_hit_on_a_shortened_sliding_window_weighs_the_previous_one_by_its_stor
     assert not storage.acquire_sliding_window_entry("ada", 10, 1, amount=7)
     tauraft_cluster.advance(12)
     assert storage.acquire_sliding_window_entry("ada", 10, 1, amount=7)
+
+
+@pytest.mark.parametrize("strategy", [FixedWindowRateLimiter, MovingWindowRateLimiter])
+def test_a_slow_query_does_not_make_the_reset_time_early(
+    tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, strategy: type
+) -> None:
+    query = type(tauraft_cluster).query
+
+    def query_late(cluster: MemoryCluster, look: Look) -> Seen:
+        cluster.advance(5)
+        return query(cluster, look)
+
+    limiter, began_s = strategy(TauraftStorage(cluster=tauraft_cluster)), tauraft_cluster.now()
+    assert limiter.hit(TWO_A_MINUTE, "ada")
+    monkeypatch.setattr(type(tauraft_cluster), "query", query_late)
+    monkeypatch.setattr("tauraft_integrations.limits.time", SimpleNamespace(time=tauraft_cluster.now))
+    assert limiter.get_window_stats(TWO_A_MINUTE, "ada").reset_time == pytest.approx(began_s + 60, abs=1)
 
 
 def test_the_weight_of_the_previous_window_refuses_a_hit_only_while_it_lasts() -> None:
