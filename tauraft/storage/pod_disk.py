@@ -21,16 +21,18 @@ PLATFORM_VARIABLES: Final = (
     "DYNO",
 )
 _WITHOUT_DISK: Final = ("overlay", "fuse-overlayfs", "tmpfs", "ramfs")
+# These are the folders of an ``emptyDir``, and of a Dockerfile's VOLUME at which the pod mounts nothing.
+_SCRATCH_FOLDERS: Final = ("kubernetes.io~empty-dir", "/io.containerd.grpc.v1.cri/containers/")
 
 
 def ends_with_pod(directory: str, environment: Mapping[str, str] = os.environ, root: str = "/") -> bool:
-    """Return whether this process runs in a pod, and ``directory`` is in its image, in memory or in an ``emptyDir``."""
+    """Return whether this process runs in a pod, and ``directory`` is in its image, in memory or in a scratch volume."""
     if not any(name in environment for name in PLATFORM_VARIABLES) or (mount := _mount_of(directory, root)) is None:
         return False
     # A root on an ordinary disk is usually that of a developer's machine, to which a tool has copied a pod's variables.
     # Heroku's dynos have such a root too, and the gVisor sandbox shows the image as a 9p mount.
     is_image = mount.mount_point == "/" and ("DYNO" in environment or mount.file_system == "9p")
-    return is_image or mount.file_system in _WITHOUT_DISK or "kubernetes.io~empty-dir" in mount.root
+    return is_image or mount.file_system in _WITHOUT_DISK or any(name in mount.root for name in _SCRATCH_FOLDERS)
 
 
 def ends_with_container(directory: str, environment: Mapping[str, str] = os.environ, root: str = "/") -> bool:

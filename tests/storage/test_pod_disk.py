@@ -16,6 +16,7 @@ MOUNTS = r"""
 30 28 254:0 /pods/7f/volumes/kubernetes.io~empty-dir/data /srv/scratch rw - ext4 /dev/vda rw
 31 29 0:41 / /srv/claim/memory rw - tmpfs tmpfs rw
 32 28 254:2 / /srv/my\040claim rw - xfs /dev/vdc rw
+33 28 254:0 /var/lib/containerd/io.containerd.grpc.v1.cri/containers/14/volumes/45 /srv/unclaimed rw - ext4 /dev/vda rw
 """
 
 
@@ -26,6 +27,7 @@ MOUNTS = r"""
         ("/srv/claim/app", False),
         ("/srv/claimed", True),
         ("/srv/scratch", True),
+        ("/srv/unclaimed/node", True),
         ("/srv/claim/memory/app", True),
         ("/srv/my claim/app", False),
     ],
