@@ -47,7 +47,7 @@ def too_few(situation: Situation, answering: Collection[str], expect: int) -> st
     if silent := absent - refusals.keys():
         sentences += [
             f"This node knows of {names(situation, silent)}, but gets no answer there",
-            f"Check that each of them is running, and that {PORT_ADVICE}",
+            f"Check that each of them is running with its own data directory, and that {PORT_ADVICE}",
         ]
     if len(answering) + len(absent) < expect:
         sentences.append(_not_found(situation, has_found_any=len(answering) + len(absent) > 1))

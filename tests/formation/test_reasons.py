@@ -40,6 +40,10 @@ def test_nodes_that_were_not_found_point_to_the_key_and_to_multicast(peers: tupl
     assert "tauraft key show" in said and "UDP port 5353" in said and "firewall" not in said
 
 
+def test_a_silent_address_points_to_processes_that_share_a_data_directory() -> None:
+    assert "with its own data directory" in reason(places=(SilentAddress("127.0.0.1:4002"),))
+
+
 def test_a_silent_node_does_not_hide_that_another_was_not_found() -> None:
     said = reason(found(6))
     assert "firewall" in said and "multicast" in said
