@@ -200,6 +200,12 @@ def _of_file(path: str = FILE) -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     except OSError as error:
+        if isinstance(error, PermissionError) and not os.path.lexists(path):
+            raise InvalidOption(
+                "this user may not look for a tauraft.toml in the working directory, as after `sudo -u` in another "
+                "user's home. Change to your project's directory, or to / if you have no such file",
+                option="tauraft.toml",
+            ) from error
         raise InvalidOption(f"tauraft.toml cannot be read: {error.strerror}", option="tauraft.toml") from error
     except ValueError as error:
         raise InvalidOption(

@@ -249,3 +249,18 @@ def test_a_capital_m_that_may_mean_months_is_refused(typed: str) -> None:
 @pytest.mark.parametrize(("typed", "meaning"), [("1H30M", 5_400), ("1M30S", 90), ("6MIN", 360), ("500MS", 0.5)])
 def test_capital_units_with_one_meaning_are_accepted(typed: str, meaning: float) -> None:
     assert seconds(typed) == meaning
+
+
+@pytest.mark.parametrize(("has_file", "cause"), [(False, "the working directory"), (True, "cannot be read")])
+def test_a_closed_working_directory_is_not_reported_as_an_unreadable_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_file: bool, cause: str
+) -> None:
+    def refuse(*_: object) -> None:  # permissions would not stop root
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.chdir(tmp_path)
+    if has_file:
+        (tmp_path / "tauraft.toml").touch()
+    monkeypatch.setattr("tauraft.config.sources.open", refuse, raising=False)
+    with pytest.raises(InvalidOption, match=cause):
+        Cluster(NAMESPACE)
