@@ -35,6 +35,7 @@ from tests.simulator.chaos.dense.reads import Reads
 from tests.simulator.chaos.dense.scene import Scene, Subject, tolerating_faults
 from tests.simulator.chaos.dense.ticks import Ticks
 from tests.simulator.chaos.dense.watches import Watches
+from tests.simulator.chaos.dense.windows import RateWindows
 from tests.simulator.chaos.dense.znodes import Ephemerals
 from tests.simulator.chaos.programs import Program, containing_background_work
 from tests.simulator.chaos.reach import counting, never_reached
@@ -59,6 +60,7 @@ SUBJECTS: Final[dict[str, type[Subject]]] = {
     "znodes": Ephemerals,
     "ticks": Ticks,
     "allowances": Allowances,
+    "windows": RateWindows,
     "barriers": Barriers,
     "lost-blocks": LostBlocks,
     "order": Order,
