@@ -146,6 +146,13 @@ def test_a_standby_that_lacks_descriptors_takes_over_after_its_shortage(tmp_path
         assert standby("cluster.counter('runs').add(), cluster.state") == "(2, 'leader')"
 
 
+def test_a_standby_with_few_but_enough_descriptors_takes_over_at_once(tmp_path: Path) -> None:
+    with open_cluster(tmp_path) as holder, worker(tmp_path) as standby:
+        standby("leave(10)")
+        holder.close()
+        assert standby("cluster.counter('runs').add(timeout=20), cluster.state") == "(2, 'leader')"
+
+
 def test_a_standby_that_lacks_descriptors_leaves_the_node_to_a_new_process(tmp_path: Path) -> None:
     with open_cluster(tmp_path) as holder, worker(tmp_path) as standby:
         standby("leave(3)")
