@@ -7,6 +7,7 @@ Kubernetes, a task of ECS, an instance of Cloud Run, or a dyno of Heroku.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -21,18 +22,21 @@ PLATFORM_VARIABLES: Final = (
     "DYNO",
 )
 _WITHOUT_DISK: Final = ("overlay", "fuse-overlayfs", "tmpfs", "ramfs")
-# These are the folders of an ``emptyDir``, and of a Dockerfile's VOLUME at which the pod mounts nothing.
-_SCRATCH_FOLDERS: Final = ("kubernetes.io~empty-dir", "/io.containerd.grpc.v1.cri/containers/")
+# These are the folders of an ``emptyDir``, and of a Dockerfile's VOLUME at which the pod mounts nothing. A folder below
+# the latter can be a persistent volume of a nested cluster, such as kind in a CI job.
+_SCRATCH_FOLDER: Final = re.compile(
+    r"kubernetes\.io~empty-dir|/io\.containerd\.grpc\.v1\.cri/containers/\w+/volumes/\w+$"
+)
 
 
 def ends_with_pod(directory: str, environment: Mapping[str, str] = os.environ, root: str = "/") -> bool:
-    """Return whether this process runs in a pod, and ``directory`` is in its image, in memory or in a scratch volume."""
+    """Return whether this process runs in a pod, and ``directory`` is in its image, memory or a scratch volume."""
     if not any(name in environment for name in PLATFORM_VARIABLES) or (mount := _mount_of(directory, root)) is None:
         return False
     # A root on an ordinary disk is usually that of a developer's machine, to which a tool has copied a pod's variables.
     # Heroku's dynos have such a root too, and the gVisor sandbox shows the image as a 9p mount.
     is_image = mount.mount_point == "/" and ("DYNO" in environment or mount.file_system == "9p")
-    return is_image or mount.file_system in _WITHOUT_DISK or any(name in mount.root for name in _SCRATCH_FOLDERS)
+    return is_image or mount.file_system in _WITHOUT_DISK or _SCRATCH_FOLDER.search(mount.root) is not None
 
 
 def ends_with_container(directory: str, environment: Mapping[str, str] = os.environ, root: str = "/") -> bool:

@@ -17,6 +17,7 @@ MOUNTS = r"""
 31 29 0:41 / /srv/claim/memory rw - tmpfs tmpfs rw
 32 28 254:2 / /srv/my\040claim rw - xfs /dev/vdc rw
 33 28 254:0 /var/lib/containerd/io.containerd.grpc.v1.cri/containers/14/volumes/45 /srv/unclaimed rw - ext4 /dev/vda rw
+34 28 254:0 /io.containerd.grpc.v1.cri/containers/14/volumes/45/volumes/kind/_data/pvc-1 /srv/kind rw - ext4 /dev/vda rw
 """
 
 
@@ -28,6 +29,7 @@ MOUNTS = r"""
         ("/srv/claimed", True),
         ("/srv/scratch", True),
         ("/srv/unclaimed/node", True),
+        ("/srv/kind/node", False),
         ("/srv/claim/memory/app", True),
         ("/srv/my claim/app", False),
     ],
