@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from tauraft import errors
-from tauraft.client.links.connector import LocalDialer
+from tauraft.client.links.connector import LinkFailed, LocalDialer
 from tauraft.engine import engine
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller
@@ -149,6 +149,24 @@ def test_a_slow_start_logs_what_it_waits_for(
     with pytest.raises(errors.NoLeader):
         host.caller().start(0.3)
     assert caplog.messages == ["the cluster is waiting: 1 of 3 nodes are running"]
+
+
+def test_a_slow_start_does_not_blame_a_connection_that_has_succeeded_since(
+    host: MemoryHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dial, failures = LocalDialer.dial, [LinkFailed("loading a snapshot: 40% of 1,000 rows")]
+
+    async def fail_once(*arguments: Any) -> Any:
+        if failures:
+            raise failures.pop()
+        return await dial(*arguments)
+
+    monkeypatch.setattr(LocalDialer, "dial", fail_once)
+    host.has_leader = False
+    with pytest.raises(errors.NoLeader) as raised:
+        host.caller().start(0.5)
+    assert not failures
+    assert "loading a snapshot" not in str(raised.value)
 
 
 def test_a_slow_start_logs_its_reason_repeatedly(

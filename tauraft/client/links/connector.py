@@ -266,7 +266,7 @@ class Connector:
         self._random = random
         self._hello = hello
         self._nobody_listens = False  # whether every address refused the last attempt to connect
-        self.last_failure = ""
+        self.last_failure = ""  # why the last attempt to connect failed, until one succeeds
         self._make_session = make_session
         self._has_lost_one = False
         self._has_failed_over = False
@@ -331,7 +331,7 @@ class Connector:
         """Return a link for a session that has none, or None if no replica answers."""
         self._nobody_listens = False
         try:
-            return await self._dial(Attempt(self._tell_session), leader, nursery)
+            attempt = await self._dial(Attempt(self._tell_session), leader, nursery)
         except (LinkFailed, trio.TooSlowError) as error:
             if leader is not None and isinstance(error.__cause__, StillConnecting):
                 return await self._connect(None, nursery)
@@ -345,6 +345,9 @@ class Connector:
                 # another process may take over the node.
                 raise fatal_error from None
             return None
+        if attempt is not None:
+            self.last_failure = ""
+        return attempt
 
     def _fails_start(self, error: TauraftError) -> bool:
         return self._is_new() and not (self._waits_for_plugins and isinstance(error, PluginMissing))
