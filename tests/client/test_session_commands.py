@@ -35,6 +35,18 @@ def test_a_withdrawn_command_raises_wait_timeout_only_if_it_has_a_timeout(timeou
     assert type(error) is expected and error.outcome == "not-applied"
 
 
+@pytest.mark.parametrize("waits", [True, None])
+@pytest.mark.parametrize(("delay_ns", "expected"), [(0, errors.WaitTimeout), (10 * SECOND_NS, errors.Unavailable)])
+def test_a_try_raises_wait_timeout_only_if_the_cluster_has_turned_it_down(waits, delay_ns, expected) -> None:
+    """A claim that was still behind overdue timers must not report an empty queue."""
+    client = ManualSession().open()
+    command = client.submit(waits=waits, timeout_ns=0)
+    client.advance(delay_ns)
+    client.answer(command.sequence, AnswerKind.WITHDRAWN)
+    [error] = client.errors
+    assert type(error) is expected and error.outcome == "not-applied"
+
+
 def test_a_command_without_a_timeout_may_still_wait_after_a_slow_background_command() -> None:
     client = ManualSession().open()
     background = client.submit(b"background", is_unwatched=True)
