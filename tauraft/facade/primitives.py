@@ -307,7 +307,8 @@ class AsyncPrimitives(AsyncWith):
         """Run ``command`` exactly once and return its answer.
 
         A command that waits, for example for a lock, waits forever by default. After ``timeout`` it raises
-        ``WaitTimeout`` and has acquired nothing. ``reminder`` says what to log if the wait takes long.
+        ``WaitTimeout`` and has acquired nothing. ``reminder`` says what to log if the wait takes long. Any command of
+        your own plugin waits in this way while that plugin runs its overdue timers.
 
         Any other command raises ``Unavailable`` after ``timeout``, which defaults to the cluster object's ``timeout``
         option. The error's ``outcome`` says whether the command may have taken effect.
