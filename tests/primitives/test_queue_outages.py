@@ -20,6 +20,7 @@ from tauraft_primitives.queues.messages import (
     Length,
     Nack,
     Peek,
+    Pop,
     Stats,
     TakeItems,
 )
@@ -86,16 +87,41 @@ def test_a_claim_outlasts_a_stop_and_is_renewed_at_once(replica: Harness, alice:
     assert alice.run(Ack(token)).is_done
 
 
-def test_a_claim_waits_for_the_delays_that_ended_during_a_stop(replica: Harness, alice: SessionOf) -> None:
+def test_a_try_waits_for_the_delays_that_ended_during_a_stop(replica: Harness, alice: SessionOf) -> None:
     put_expiring(alice, 300)
     alice.run(Enqueue("q", b"", "retried"))
     alice.run(Nack(take(alice).value[0].token, 60))
     alice.run(Enqueue("q", b"", "delayed", delay=60))
-    alice.run(Enqueue("q", b"", "ready"))
     replica.stop(HOUR_S)
     reply = take(alice)
     replica.advance(1)
-    assert ids(reply) == ["retried", "delayed", "ready"]
+    assert ids(reply) == ["retried", "delayed"]
+
+
+def test_a_pop_waits_for_the_delays_that_ended_during_a_stop(replica: Harness, alice: SessionOf) -> None:
+    put_expiring(alice, 300)
+    alice.run(Enqueue("q", b"", "delayed", delay=60))
+    replica.stop(HOUR_S)
+    reply = alice.run(Pop("q"))
+    replica.advance(1)
+    assert reply.value is not None and reply.value.id == "delayed"
+
+
+@pytest.mark.parametrize("wait", [True, False])
+def test_a_ready_item_passes_overdue_ones_except_in_its_group(replica: Harness, alice: SessionOf, wait: bool) -> None:
+    put_expiring(alice, 300)
+    alice.run(Enqueue("q", b"", "delayed", delay=60, group="g"))
+    alice.run(Enqueue("q", b"", "behind it", group="g"))
+    alice.run(Enqueue("q", b"", "ready"))
+    replica.stop(HOUR_S)
+    assert ids(take(alice, wait=wait)) == ["ready"]
+
+
+def test_a_waiting_claim_gets_an_item_before_all_overdue_timers_have_fired(replica: Harness, alice: SessionOf) -> None:
+    alice.run(Enqueue("q", b"", delay=60, more=(b"",) * 999))
+    replica.stop(HOUR_S)
+    assert len(take(alice, wait=True).value) == 10
+    assert len(replica.machine.system.data_timers) > 500
 
 
 def test_a_waiting_worker_gets_no_item_that_became_due_and_expired(replica: Harness, alice: SessionOf) -> None:

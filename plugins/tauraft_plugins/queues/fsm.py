@@ -25,7 +25,7 @@ all other timers are on the data clock.
 
 After an outage, many timers may be overdue (SAFETY 123). A put, and whatever a worker does with its claim, does not wait
 for them. A command that names an item first runs that item's overdue timers (``_catch_up``). Only calls that count or
-search wait, such as a claim in a queue that has delayed items.
+search wait, such as a try to claim from a queue that has only delayed items.
 
 A claimed item does not expire. If its ttl runs out during the claim, the item expires when the worker returns it to the
 queue. Likewise, a claimed item that is cancelled stays with its worker, and is removed when the worker returns it.
@@ -310,11 +310,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @applies(TakeItems, uses_reserve=True)
     def take(self, command: TakeItems, context: Context) -> tuple[Claimed, ...] | Ticket[tuple[Claimed, ...]]:
         queue = command.queue
-        self._wait_for_delays(queue, context)
         ticket = context.wait(TakeItems, line=queue)
         groups = None if command.groups is None else tuple(dict.fromkeys(command.groups))
         waiter = Waiter(ticket, command.count, _ns(command.visibility), groups)
         taken, freed = self._take(queue, waiter, context)
+        if not taken and not command.wait:
+            self._wait_for_delays(queue, context)
         self._offer(queue, freed, context)
         if taken or not command.wait:
             # Return the result even if it is empty. ``_take`` may have dead-lettered items that had no attempts left,
@@ -393,11 +394,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
 
     @applies(Pop, uses_reserve=True)
     def pop(self, command: Pop, context: Context) -> Item | None:
-        self._wait_for_delays(command.queue, context)
         freed: list[Place] = []
         found = self._next(command.queue, None, freed, context)
         item = None
-        if found is not None:
+        if found is None:
+            self._wait_for_delays(command.queue, context)
+        else:
             key, row = found[0], replace(found[1], attempts=found[1].attempts + 1)
             item = self._item(key, row)
             freed += self._finish(key, row, "acked", context)
@@ -462,7 +464,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         return self.items.get(key)
 
     def _wait_for_delays(self, queue: str, context: Context) -> None:
-        """Make a claim wait for overdue timers if one of them may end the delay of the item that comes first."""
+        """Make a call that has found no item wait for overdue timers, if one of them may end a delay (SAFETY 123)."""
         if self.queues.get(queue, NOTHING).delayed:
             context.wait_for_timers()
 

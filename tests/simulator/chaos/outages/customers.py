@@ -10,11 +10,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import trio
 
-from tauraft.errors import TauraftError
+from tauraft.errors import TauraftError, WaitTimeout
 from tauraft.limits import SECOND_NS
 from tauraft.simulator.world import SimulatedClient, World
 from tauraft_primitives.kv.messages import GetMany, Items, Keys, Put
 from tauraft_primitives.locks.messages import Acquire, ListLocks
+from tauraft_primitives.queues.messages import Enqueue, TakeItems
 from tests.simulator.chaos.outages.plugins import Bookings, Payments, View
 from tests.simulator.chaos.outages.timeline import Moment, Timeline
 
@@ -28,10 +29,13 @@ OVERDUE: Final = "something was read after its deadline"
 EXPIRED_EARLY: Final = "data expired early"
 WRONG_TIME_LEFT: Final = "a key's remaining time was wrong"
 ENDED_EARLY: Final = "a hold ended early"
+MISSED_ITEM: Final = "a claim timed out although an item was ready"
 
 SESSION_TTL_S: Final = 600  # longer than the simulated time of a run
 TIMEOUT_S: Final = 100  # a program may sleep through two of the shortest outages, and keep its session
 LIFETIMES_S: Final = (1, 2, 5, 60, 1_800, 3 * 3_600, 24 * 3_600, 100 * 3_600)
+DELAY_S: Final = 20  # no longer than the shortest outage
+CLAIM_TIMEOUT_S: Final = 0.2  # enough for the entries ahead of a claim, but not for all overdue timers
 HOLDS_S: Final = (2, 5, 20, 300)
 
 
@@ -115,6 +119,19 @@ class Customers:
         name, ttl_s, sent = f"lock-{next(self._numbers)}", random.choice(HOLDS_S), self._timeline.now()
         await client.submit(Acquire(name, ttl_s), TIMEOUT_S, waits=True)
         self._locks[name] = Record("cluster", ttl_s, sent, self._timeline.now())
+
+    async def stock(self, client: SimulatedClient) -> None:
+        """Put one ready item, and so many delayed ones that their timers need many entries after an outage."""
+        await client.submit(Enqueue("stock", b""), TIMEOUT_S)
+        for _ in range(3):
+            await client.submit(Enqueue("stock", b"", delay=DELAY_S, more=(b"",) * 999), TIMEOUT_S)
+
+    async def claim(self, client: SimulatedClient) -> None:
+        """Claim an item with a short timeout, which suffices because one is ready."""
+        try:
+            await client.submit(TakeItems("stock", 30, wait=True), CLAIM_TIMEOUT_S, waits=True)
+        except WaitTimeout:
+            self.broken.setdefault(MISSED_ITEM, f"at {trio.current_time():.3f} s")
 
     async def _submit(self, client: SimulatedClient, command: Any) -> tuple[View, Moment, Moment]:
         """Submit a command that returns a view, and judge the times in it."""

@@ -18,7 +18,7 @@ from tauraft.server.state_machine.firing import Firing
 from tauraft.server.state_machine.scheduler import Scheduler
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
-from tests.simulator.chaos.outages.customers import Call, Customers
+from tests.simulator.chaos.outages.customers import SESSION_TTL_S, Call, Customers
 from tests.simulator.chaos.outages.events import OUTAGES, STEPS, Events
 from tests.simulator.chaos.outages.plugins import Bookings, Payments
 from tests.simulator.chaos.outages.timeline import Timeline
@@ -95,6 +95,9 @@ class _Run:
             assert not customers.broken, f"{customers.broken}, after {', '.join(done)}"
         await self._read_without_writers()
         assert not customers.broken, f"{customers.broken}, in the quiet spell after {', '.join(done)}"
+        if "stop" in names and len(world.nodes) == 1:
+            await self._claim_after_a_stop()
+            assert not customers.broken, f"{customers.broken}, after {', '.join(done)}"
         reached = customers.reached
         trace = hashlib.sha256(repr((done, reached, trio.current_time())).encode()).hexdigest()
         return Outcome(reached["command judged"], 0, 0, tuple(done), trace, reached)
@@ -129,6 +132,17 @@ class _Run:
         for _ in range(2):
             await trio.sleep(0.7)
             await self._call(self._customers.read_entries, self._fork())
+
+    async def _claim_after_a_stop(self) -> None:
+        """Claim an item while the delays of many others are overdue."""
+        async with self._world.client(ttl_s=SESSION_TTL_S) as client:
+            await client.opened()
+            await self._customers.stock(client)
+        with self._timeline.event():
+            await self._events.inject("stop")
+            async with self._world.client(ttl_s=SESSION_TTL_S) as client:
+                await client.opened()
+                await self._customers.claim(client)
 
     async def _call_at_once(self, calls: Sequence[Call]) -> None:
         """Make each call within the time that a backlog of timers lasts."""
