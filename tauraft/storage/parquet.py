@@ -103,7 +103,10 @@ class ParquetWriter:
         )
         self.row_count += count
 
-    def finish(self) -> None:
+    def finish(self, tags: Iterable[str] = ()) -> None:
+        """Write the footer. Each of ``tags`` becomes a key of the file's metadata, without a value."""
+        keys = [_struct((1, _BINARY, _binary(tag))) for tag in tags]
+        metadata = [(5, _LIST, _list(_STRUCT, keys))] if keys else []
         columns = []
         for column in self._columns:
             stored_as, means = column.kind.value
@@ -118,7 +121,7 @@ class ParquetWriter:
         root = _struct((4, _BINARY, _binary("rows")), (5, _I32, _int(len(columns))))
         footer = _struct(
             (1, _I32, _int(1)), (2, _LIST, _list(_STRUCT, [root, *columns])), (3, _I64, _int(self.row_count)),
-            (4, _LIST, _list(_STRUCT, self._groups)), (6, _BINARY, _binary("tauraft")),
+            (4, _LIST, _list(_STRUCT, self._groups)), *metadata, (6, _BINARY, _binary("tauraft")),
         )  # fmt: skip
         self._put(footer + _length(len(footer)) + _MAGIC)
 

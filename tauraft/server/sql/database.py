@@ -24,7 +24,7 @@ the history files. ``sql.process`` adds further limits.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -34,7 +34,7 @@ from tauraft.errors import Refused, Unavailable
 from tauraft.limits import SQL_MEMORY_BYTES
 from tauraft.records import dataclass
 from tauraft.server.sql.columns import identifier, literal
-from tauraft.server.sql.encoded import ENCODED
+from tauraft.server.sql.encoded import ENCODED, ENCODED_TAG
 from tauraft.server.sql.history import HEAD
 from tauraft.server.sql.json_text import MACROS
 from tauraft.server.sql.past_views import (
@@ -150,6 +150,7 @@ class Database:
         self._writer = duckdb.connect(":memory:", config=config)
         self.unzoned_queries: set[int] = set()  # for ``results.fetch``
         self._has_staged = False
+        self._sealed: Sequence[tuple[str, int | None]] = ()
         self._has_origins: dict[str, bool] = {}  # for each sealed file, whether it has commands and senders
         self._views: Mapping[str, str] = {}
         self._short: Mapping[str, str] = {}
@@ -204,10 +205,13 @@ class Database:
         Changes from before an upgrade that has reshaped their table are left out, because they had other types.
         """
         if self._encoded is None:
+            encoded = f"FROM ({self._changes_in(self._sealed_with_encoded(owners))}) WHERE {_IS_ENCODED}"
+            if not one_row(self._writer, f"SELECT EXISTS ({encoded})")[0]:
+                return []  # finding the upgrades would read every file
             reshaped = last_reshapings(self._writer, owners)
             self._encoded = self._writer.cursor().execute(
-                "SELECT changes.* FROM internal.changes JOIN (SELECT unnest(?) AS view, unnest(?) AS since) USING (view) "
-                f"WHERE revision > since AND ({_IS_ENCODED})",
+                f"SELECT changes.* FROM ({encoded}) AS changes "
+                "JOIN (SELECT unnest(?) AS view, unnest(?) AS since) USING (view) WHERE revision > since",
                 [list(owners), [reshaped.get(view, 0) for view in owners]],
             )
         found, size = [], 0
@@ -218,6 +222,18 @@ class Database:
             self._encoded.close()
             self._encoded = None
         return found
+
+    def _sealed_with_encoded(self, views: Iterable[str]) -> list[tuple[str, int | None]]:
+        """Return the sealed files that have encoded changes of ``views``. This reads only their metadata."""
+        if not self._sealed:
+            return []
+        paths = ", ".join(self._path(name) for name, _ in self._sealed)
+        tagged = self._writer.execute(
+            f"SELECT parse_filename(file_name) FROM parquet_kv_metadata([{paths}]) WHERE list_contains(?, key)",
+            [[(ENCODED_TAG + view).encode() for view in views]],
+        )
+        names = {name for (name,) in tagged.fetchall()}
+        return [(name, up_to) for name, up_to in self._sealed if name in names]
 
     def load_decoded(self, lines: bytes) -> None:
         """Store the replacements for the result of ``next_encoded``. Queries see them after the next ``set_history``."""
@@ -264,12 +280,9 @@ class Database:
             oldest: Every change after this revision is there.
             first_entry: The revision and the time in microseconds of an entry that the member has applied.
         """
-        parts = " UNION ALL ".join(["FROM internal.recent", *self._scans_of(sealed)])
-        spans = self._writer.execute("SELECT view, min(revision), max(revision) FROM internal.decoded GROUP BY view")
-        if replaced := " OR ".join(
-            f"(view = {literal(view)} AND revision BETWEEN {low} AND {high})" for view, low, high in spans.fetchall()
-        ):
-            parts = f"FROM ({parts}) WHERE NOT (({replaced}) AND ({_IS_ENCODED})) UNION ALL FROM internal.decoded"
+        self._sealed, known = sealed, self._has_origins
+        self._has_origins = {name: known[name] if name in known else self._names_senders(name) for name, _ in sealed}
+        parts = self._changes_in(sealed)
         self._writer.execute("BEGIN TRANSACTION")
         self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [sealed_up_to])
@@ -297,16 +310,25 @@ class Database:
             self._writer.execute("CREATE OR REPLACE TABLE internal.state AS FROM internal.state")
             self._changed_bytes = 0
 
+    def _changes_in(self, sealed: Sequence[tuple[str, int | None]]) -> str:
+        """Return a SELECT for the changes in these sealed files and in memory, with the decoded ones in their place."""
+        parts = " UNION ALL ".join(["FROM internal.recent", *self._scans_of(sealed)])
+        spans = self._writer.execute("SELECT view, min(revision), max(revision) FROM internal.decoded GROUP BY view")
+        if replaced := " OR ".join(
+            f"(view = {literal(view)} AND revision BETWEEN {low} AND {high})" for view, low, high in spans.fetchall()
+        ):
+            parts = f"FROM ({parts}) WHERE NOT (({replaced}) AND ({_IS_ENCODED})) UNION ALL FROM internal.decoded"
+        return parts
+
+    def _names_senders(self, name: str) -> bool:
+        query = f"SELECT count(*) > 0 FROM parquet_schema({self._path(name)}) WHERE name = 'sender'"
+        return bool(one_row(self._writer, query)[0])
+
     def _scans_of(self, sealed: Sequence[tuple[str, int | None]]) -> Iterator[str]:
         """Yield a SELECT for each kind of file. DuckDB opens only the first file of each when it binds a view."""
         kinds: dict[tuple[bool, bool], dict[str, int | None]] = {}
-        known, self._has_origins = self._has_origins, {}
         for name, up_to in sealed:
-            if name not in known:
-                query = f"SELECT count(*) > 0 FROM parquet_schema({self._path(name)}) WHERE name = 'sender'"
-                (known[name],) = one_row(self._writer, query)
-            self._has_origins[name] = known[name]
-            kinds.setdefault((known[name], up_to is not None), {})[name] = up_to
+            kinds.setdefault((self._has_origins[name], up_to is not None), {})[name] = up_to
         for (has_origins, is_cut), files in kinds.items():
             scan = (
                 f"read_parquet([{', '.join(map(self._path, files))}], hive_partitioning = false, filename = {is_cut})"

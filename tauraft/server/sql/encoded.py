@@ -4,6 +4,7 @@ Such a value is the JSON object ``{"#encoded": BASE64}``, with its exact bytes. 
 row (SAFETY 115), the object also has what this code can read: a row's fields, or any other value under ``"#value"``.
 
 The history files are never rewritten. When DuckDB is loaded, it gets a decoded copy of each line that has become readable.
+The metadata of a sealed file names the views that have such lines in it, so that loading need not read the other files.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from tauraft.server.sql.columns import TableShape, ToJSON
 
 ENCODED: Final = '{"#encoded":'
+ENCODED_TAG: Final = "tauraft.encoded."  # followed by a view's name, this is a key in the metadata of a sealed file
 
 
 def encoded_to_json(data: bytes) -> str:

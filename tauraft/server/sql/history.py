@@ -41,6 +41,7 @@ from crc32c import crc32c
 from tauraft.limits import MIB
 from tauraft.records import dataclass
 from tauraft.server.sql.archive import Archive, Piece
+from tauraft.server.sql.encoded import ENCODED, ENCODED_TAG
 from tauraft.server.sql.reach import Reach
 from tauraft.storage.file_system import File, FileSystem, open_private, read_whole, write_atomically
 from tauraft.storage.parquet import Column, Kind, ParquetWriter
@@ -60,6 +61,7 @@ _NAME = re.compile(r"history-(\d{8})-(\d{20})-([cg])\.(tsv|parquet)")
 _MAX_FILE_BYTES = 16 << 20
 _MIN_FILE_BYTES = 64 << 10
 _MAX_HEAD_BYTES = 200
+_ENCODED_FIELD = f"\t{ENCODED}".encode()
 
 Seal = Callable[[str, str], object]
 
@@ -415,17 +417,22 @@ def seal_lines(source: str, target: str) -> None:
         lines.seek(0)
         # The ratio leaves out base64 of random bytes, on which gzip is slowest and saves only a quarter.
         writer = ParquetWriter(sealed.write, columns, max_ratio=0.7, compress=compress)
-        while (changes := _next_changes(lines)) is not None:
+        encoded_views: set[bytes] = set()
+        while (changes := _next_changes(lines, encoded_views)) is not None:
             if changes:
                 writer.add_group(_columns_of(changes, len(columns)))
-        writer.finish()
+        writer.finish(ENCODED_TAG + view.decode() for view in sorted(encoded_views))
 
 
-def _next_changes(lines: BinaryIO) -> list[list[bytes]] | None:
-    """Read about a megabyte of change lines and split them into fields. Return None at the end of the file."""
+def _next_changes(lines: BinaryIO, encoded_views: set[bytes]) -> list[list[bytes]] | None:
+    """Read about a megabyte of change lines and split them into fields. Return None at the end of the file.
+
+    The view of each line that has an encoded key or row is added to ``encoded_views``.
+    """
     some = lines.readlines(MIB)
     if not some:
         return None
+    encoded_views.update(line.split(b"\t", 3)[2] for line in some if _ENCODED_FIELD in line)
     changes = []
     while some:
         change = some.pop().split(b"\t")

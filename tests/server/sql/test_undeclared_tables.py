@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tauraft.errors import Refused
+from tauraft.errors import Refused, TauraftError
 from tauraft.limits import SQL_MEMORY_BYTES
 from tauraft.server.sql.process import DatabaseProcess
 from tests.server.sql.recorded_machine import desk_at
@@ -53,6 +53,18 @@ def test_changes_that_old_code_has_recorded_can_be_queried_after_the_deployment(
             None,
             "three",
         ]
+
+
+def test_loading_reads_no_values_of_a_sealed_file_without_encoded_changes(tmp_path):
+    members = Members(WithNotes, WithNotes)
+    with desk_at(tmp_path, replica=members) as desk:
+        write(members, ("a", 1), Note("x" * 200_000))
+        deploy(desk, WithNotes)
+        (sealed,) = tmp_path.glob("*.parquet")
+        sealed.write_bytes(sealed.read_bytes().replace(b"\x1f\x8b", b"\0\0"))  # this damages the compressed values
+        assert desk.ask("SELECT count(*) FROM test_club_notes") == [(1,)]
+        with pytest.raises(TauraftError):
+            desk.ask(CHANGES)
 
 
 @pytest.mark.slow
