@@ -16,6 +16,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
+from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
 from tauraft.limits import MIB
@@ -94,7 +95,7 @@ class Archive:
     def piece_with(self, revision: int) -> Piece | None:
         """Return the file from which to read ``revision``, if there is one."""
         holding = (one for one in self._pieces if one.start < revision <= one.end)
-        return min(holding, key=lambda one: (one.is_doubtful, one.start), default=None)
+        return min(holding, key=_rank, default=None)
 
     def read(self, piece: Piece, offset: int) -> bytes:
         with closing(self._files.open(self._path(piece.name), writable=False)) as file:
@@ -140,15 +141,26 @@ class Archive:
         self.cover = tuple(self._find_cover())
 
     def _find_cover(self) -> Iterator[tuple[Piece, int]]:
-        revision = self._live_start
-        while ends := [min(one.end, revision) for one in self._pieces if one.start < min(one.end, revision)]:
-            piece = self.piece_with(max(ends))
-            assert piece is not None
-            yield piece, max(ends)
-            revision = piece.start
+        """Go back from the current file in one pass, because this runs for each of thousands of files that are copied."""
+        revision, older = self._live_start, self._pieces.copy()
+        reaching: list[tuple[tuple[bool, int], Piece]] = []  # a heap of the files that end at ``revision`` or later
+        while older or reaching:
+            if not reaching:
+                revision = min(revision, older[-1].end)
+            while older and older[-1].end >= revision:
+                heappush(reaching, (_rank(older[-1]), older.pop()))
+            _, piece = heappop(reaching)
+            if piece.start < revision:
+                yield piece, revision
+                revision = piece.start
 
     def _path_of(self, marks: Marks) -> str:
         return self._path("horizon-" + "-".join(map(str, marks)))
 
     def _path(self, name: str) -> str:
         return posixpath.join(self._directory, name)
+
+
+def _rank(one: Piece) -> tuple[bool, int]:
+    """Return a key that is lowest for the best of several files that have the same revision."""
+    return (one.is_doubtful, one.start)

@@ -225,14 +225,8 @@ class Database:
 
     def _sealed_with_encoded(self, views: Iterable[str]) -> list[tuple[str, int | None]]:
         """Return the sealed files that have encoded changes of ``views``. This reads only their metadata."""
-        if not self._sealed:
-            return []
-        paths = ", ".join(self._path(name) for name, _ in self._sealed)
-        tagged = self._writer.execute(
-            f"SELECT parse_filename(file_name) FROM parquet_kv_metadata([{paths}]) WHERE list_contains(?, key)",
-            [[(ENCODED_TAG + view).encode() for view in views]],
-        )
-        names = {name for (name,) in tagged.fetchall()}
+        tags = [(ENCODED_TAG + view).encode() for view in views]
+        names = self._files_in("parquet_kv_metadata", [name for name, _ in self._sealed], "key", tags)
         return [(name, up_to) for name, up_to in self._sealed if name in names]
 
     def load_decoded(self, lines: bytes) -> None:
@@ -281,7 +275,8 @@ class Database:
             first_entry: The revision and the time in microseconds of an entry that the member has applied.
         """
         self._sealed, known = sealed, self._has_origins
-        self._has_origins = {name: known[name] if name in known else self._names_senders(name) for name, _ in sealed}
+        found = self._files_in("parquet_schema", [name for name, _ in sealed if name not in known], "name", ["sender"])
+        self._has_origins = {name: known.get(name, name in found) for name, _ in sealed}
         parts = self._changes_in(sealed)
         self._writer.execute("BEGIN TRANSACTION")
         self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")
@@ -320,9 +315,13 @@ class Database:
             parts = f"FROM ({parts}) WHERE NOT (({replaced}) AND ({_IS_ENCODED})) UNION ALL FROM internal.decoded"
         return parts
 
-    def _names_senders(self, name: str) -> bool:
-        query = f"SELECT count(*) > 0 FROM parquet_schema({self._path(name)}) WHERE name = 'sender'"
-        return bool(one_row(self._writer, query)[0])
+    def _files_in(self, metadata: str, names: Sequence[str], column: str, wanted: Sequence[str | bytes]) -> set[str]:
+        """Return those of the sealed files for which the function ``metadata`` has a ``wanted`` value in ``column``."""
+        if not names:
+            return set()
+        rows = f"{metadata}([{', '.join(map(self._path, names))}])"
+        query = f"SELECT parse_filename(file_name) FROM {rows} WHERE list_contains(?, {column})"
+        return {name for (name,) in self._writer.execute(query, [wanted]).fetchall()}
 
     def _scans_of(self, sealed: Sequence[tuple[str, int | None]]) -> Iterator[str]:
         """Yield a SELECT for each kind of file. DuckDB opens only the first file of each when it binds a view."""
