@@ -149,6 +149,7 @@ class Database:
             config["async_threads"] = _THREADS  # the default is four for each CPU of the host
         self._writer = duckdb.connect(":memory:", config=config)
         self.unzoned_queries: set[int] = set()  # for ``results.fetch``
+        self.horizon_times: dict[int, int | None] = {}  # for ``PastViews.show_history``
         self._has_staged = False
         self._sealed: Sequence[tuple[str, int | None]] = ()
         self._has_origins: dict[str, bool] = {}  # for each sealed file, whether it has commands and senders
@@ -288,6 +289,7 @@ class Database:
             [oldest, *(first_entry or (None, None))],
         )
         self._writer.execute("COMMIT")
+        self.horizon_times = {}  # a query that is under way may still write to the previous dict
         if self._changed_bytes:
             self._free_deleted_rows()
 
@@ -414,7 +416,7 @@ class Cursor:
                 if not reads_history(error):
                     past.must_not_be_removed(error)
                     raise
-            since, since_time = past.show_history(question.since, question.horizon)
+            since, since_time = past.show_history(question.since, question.horizon, self._database.horizon_times)
             return replace(self._fetch(question, past), since=since, since_time=since_time)
         except duckdb.InterruptException as error:
             raise Unavailable(

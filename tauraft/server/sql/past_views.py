@@ -75,18 +75,27 @@ class PastViews:
             rows = _unreadable(owners[view], revision)
             self._cursor.execute(f"SET VARIABLE {identifier(_refusal_variable(view))} = {literal(rows)}")
 
-    def show_history(self, since: int | datetime | None, horizon: int | None) -> tuple[int, datetime | None]:
-        """Make ``history`` begin after ``since``, or else after ``horizon``. Return that revision, and its time."""
+    def show_history(
+        self, since: int | datetime | None, horizon: int | None, horizon_times: dict[int, int | None]
+    ) -> tuple[int, datetime | None]:
+        """Make ``history`` begin after ``since``, or else after ``horizon``. Return that revision, and its time.
+
+        ``horizon_times`` caches the time of a horizon, because finding it reads every file.
+        """
         remedy = ". Pass that revision or a later time as since, or query partial_history"
         start = horizon if since is None else since
-        if start is None:
-            raise self._compacted("the cluster's horizon is not known", remedy)
+        if start is None:  # the caller asks the other members and repeats the query, so this error needs no time
+            (oldest,) = one_row(self._cursor, "SELECT oldest FROM internal.stand")
+            raise Compacted("the cluster's horizon is not known", oldest=oldest)
         revision = self._revision_of(start, "since", "history lacks changes that the query may need", remedy)
         if since is None and self._as_of is not None and self._as_of < revision:
             raise self._compacted("as_of is too old for history", "", revision)
         self._needed = min(revision, revision if self._as_of is None else self._as_of)
         self._cursor.execute(f"{UNCOVER_HISTORY}; SET VARIABLE tauraft_since = {revision}")
-        return revision, since if isinstance(since, datetime) else _time_of(self._first_us_after(revision))
+        if since is not None:
+            return revision, since if isinstance(since, datetime) else _time_of(self._first_us_after(revision))
+        horizon_times[revision] = horizon_times.get(revision) or self._first_us_after(revision)
+        return revision, _time_of(horizon_times[revision])
 
     def must_not_be_removed(self, error: Exception) -> None:
         """Raise ``Compacted`` if ``error`` is about a missing table that an upgrade has removed since ``as_of``."""

@@ -14,6 +14,7 @@ from tauraft.core import SnapshotMeta
 from tauraft.errors import Compacted, decode, encode
 from tauraft.fsm import FSM, Table
 from tauraft.server.sql.database import Question
+from tauraft.server.sql.past_views import PastViews
 from tauraft.server.sql.writer import HistoryWriter
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft_plugins.kv.fsm import KeyValue
@@ -117,6 +118,23 @@ def test_a_result_says_where_the_history_began_only_if_it_was_read(tmp_path):
             first,
             datetime.fromtimestamp(desk.replica.machine.state.wall_ns / 1e9, UTC),
         )
+
+
+def test_the_time_of_the_horizon_is_looked_up_until_it_is_known(tmp_path, monkeypatch):
+    def counted(past, revision):
+        looked_up.append(revision)
+        return look_up(past, revision)
+
+    look_up, looked_up = PastViews._first_us_after, []
+    monkeypatch.setattr(PastViews, "_first_us_after", counted)
+    with desk_at(tmp_path) as desk:
+        ask = partial(trio.run, desk.recorder.ask, Question(PRICES, horizon=desk.horizon), 30)
+        assert ask().since_time is None
+        put(desk, "1")
+        assert {ask().since_time for _ in range(3)} == {desk.ask("SELECT min(at) FROM history")[0][0]}
+        with pytest.raises(Compacted):
+            desk.ask(PRICES, horizon=None)
+        assert len(looked_up) == 2
 
 
 def test_a_change_names_its_command_and_its_session_also_once_it_is_sealed(pair):
