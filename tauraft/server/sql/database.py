@@ -314,7 +314,9 @@ class Database:
         if replaced := " OR ".join(
             f"(view = {literal(view)} AND revision BETWEEN {low} AND {high})" for view, low, high in spans.fetchall()
         ):
-            parts = f"FROM ({parts}) WHERE NOT (({replaced}) AND ({_IS_ENCODED})) UNION ALL FROM internal.decoded"
+            # A file that 762457d has sealed after a rollback may have encoded changes that were not found.
+            replaced = f"({replaced}) AND ({_IS_ENCODED}) AND revision IN (SELECT revision FROM internal.decoded)"
+            parts = f"FROM ({parts}) WHERE NOT ({replaced}) UNION ALL FROM internal.decoded"
         return parts
 
     def _files_in(self, metadata: str, names: Sequence[str], column: str, wanted: Sequence[str | bytes]) -> set[str]:

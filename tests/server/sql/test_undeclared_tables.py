@@ -5,6 +5,7 @@ import trio
 
 from tauraft.errors import Refused, TauraftError
 from tauraft.limits import SQL_MEMORY_BYTES
+from tauraft.server.sql import history
 from tauraft.server.sql.process import DatabaseProcess
 from tests.server.sql.recorded_machine import desk_at
 from tests.server.state_machine.effects.mixed_code import Club, Members, Note, WithNotes, restarted
@@ -53,6 +54,20 @@ def test_changes_that_old_code_has_recorded_can_be_queried_after_the_deployment(
             None,
             "three",
         ]
+
+
+def test_encoded_changes_in_a_file_whose_metadata_lacks_them_stay_in_the_history(tmp_path, monkeypatch):
+    members = Members(Club, WithNotes)
+    with desk_at(tmp_path, replica=members) as desk:
+        revisions = []
+        for tag in (history.ENCODED_TAG, "other.", history.ENCODED_TAG):  # 0.11.0 seals without tags after a rollback
+            monkeypatch.setattr(history, "ENCODED_TAG", tag)
+            revisions.append(write(members, ("a", len(revisions)), Note("x" * 200_000)))
+            deploy(desk, Club)
+        deploy(desk, WithNotes)
+        assert len(list(tmp_path.glob("*.parquet"))) == 3
+        found = desk.ask("SELECT revision FROM history WHERE view = 'test_club_notes' ORDER BY revision")
+        assert [revision for (revision,) in found] == revisions
 
 
 def test_loading_reads_no_values_of_a_sealed_file_without_encoded_changes(tmp_path):
