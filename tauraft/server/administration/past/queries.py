@@ -69,7 +69,10 @@ class Queries:
             except Compacted as error:
                 refusal = error
         if reports.silent and reports.own.start > reports.horizon:
-            text = f"{refusal}. These members may have more, but did not answer: {', '.join(reports.silent)}"
+            text = (
+                f"{refusal}. These members may have more, but are unavailable or must be upgraded before they can share "
+                f"their history: {', '.join(reports.silent)}"
+            )
             raise Compacted(text, oldest=refusal.oldest, oldest_us=refusal.oldest_us)
         raise refusal
 
