@@ -122,10 +122,7 @@ class Lifecycle:
         if self._phase == _CLOSED:
             raise errors.AlreadyClosed("this object was closed before it started; make a new one")
         if self._phase != _NEW:
-            raise errors.Shutdown(
-                "this object was started already; start it only once in each process (with --preload, a gunicorn "
-                "worker starts by itself an object with cron jobs that the master has started)"
-            )
+            raise errors.Shutdown("this object was started already; start it only once in each process")
         self._phase, self._is_start_due = _STARTING, True
         self.engine = engine.acquire(self._user) if self.own_engine is None else self.own_engine
         self.engine.users.add(self._user)

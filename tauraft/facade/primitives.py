@@ -11,6 +11,7 @@ The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 from functools import cached_property, partial
@@ -36,6 +37,7 @@ from tauraft.handle import (
     ApplicationPhase,
     AsyncBackgroundWork,
     AsyncSignal,
+    AsyncTasks,
     AsyncWatch,
     AsyncWith,
     RaftStanding,
@@ -65,6 +67,7 @@ W = TypeVar("W", bound=AsyncBackgroundWork)
 MAX_BARRIER_S = 30.0
 # After a close has told overdue work to stop, it waits this long for the work to end.
 CUT_OFF_S: Final = 2.0
+START_POLL_S: Final = 0.02  # how often a start checks whether that of another thread has ended
 
 
 class AsyncSession:
@@ -139,6 +142,8 @@ class AsyncPrimitives(AsyncWith):
         self._unused_caller = caller
         self._started_at_first_use: AsyncCaller | None = None  # until the first explicit start
         self._outlives_block = False
+        # Set by ``_share_start``. It has the call of ``start`` that is under way, by process id, so a fork inherits none.
+        self._starters: dict[int, object] | None = None
         if not job_process.is_spawned_job:
             self._caller = caller
         if on_session is not None:
@@ -181,10 +186,33 @@ class AsyncPrimitives(AsyncWith):
         can also start an object that its parent had started, without affecting the parent.
         """
         self._skip_start_at_first_use()
+        wait_timeout = check_patience(timeout)
+        if self._starters is None:
+            return await self._start(wait_timeout)
+        mine, left_s = object(), wait_timeout
+        try:
+            while self._starters.setdefault(os.getpid(), mine) is not mine:
+                if left_s == 0:
+                    raise errors.NoLeader(f"{self!r} is still starting after {wait_timeout:g} s; that start goes on")
+                await AsyncTasks().pause(START_POLL_S)
+                left_s = None if left_s is None else max(0.0, left_s - START_POLL_S)
+            is_running = self._caller.lifecycle.is_running and not self._caller.is_forked
+            return self if is_running else await self._start(left_s)
+        finally:
+            if self._starters.get(os.getpid()) is mine:
+                del self._starters[os.getpid()]
+
+    def _share_start(self) -> None:
+        """Let each further ``start`` wait for one that is under way, and do nothing if the object is running.
+
+        This is for a process in which tauraft starts the object, because the application may do so too, at any time.
+        """
+        self._starters = {}
+
+    async def _start(self, wait_timeout: float | None) -> Self:
         if self._caller.is_forked:
             await self.close()  # close only the forked child's copy of this object
         self._begin_anew()
-        wait_timeout = check_patience(timeout)
         # If a spawned job has used this object before, for example in a decorator, it may need it after a ``with`` block.
         self._outlives_block, self._started_at_first_use = self._started_at_first_use is self._caller, None
         if not self._outlives_block:

@@ -46,6 +46,29 @@ def post_worker_init(worker):
     gunicorn_master.START_WAIT_S, app.cluster.start = 0.1, threading.Event().wait
     worker.run = lambda: (print("the worker serves", flush=True), os.kill(app.importer, signal.SIGTERM))
 """
+HOOKS_WITH_LATE_START = """
+from tauraft_primitives.cron import gunicorn_master
+
+gunicorn_master.START_WAIT_S = {wait_s}
+
+def post_worker_init(worker):
+    import app
+    app.state, run = "after the hooks", worker.run
+    def start_and_run():
+        with app.cluster:
+            app.cluster.kv.put("key", "value")
+            print("the worker has started it", flush=True)
+            run()
+    worker.run = start_and_run
+"""
+HOOKS_WITH_THREAD = """
+import threading
+
+def post_worker_init(worker):
+    import app
+    app.state = "after the hooks"
+    threading.Thread(target=app.cluster.start).start()
+"""
 ASYNC_APPLICATION = """
 import asyncio, tauraft
 
@@ -74,6 +97,18 @@ def serve(folder: Path, application: str, hooks: str, arguments: str) -> subproc
 def test_only_a_worker_runs_the_jobs_of_a_preloaded_application(tmp_path: Path, hooks: str, arguments: str) -> None:
     ended = serve(tmp_path, APPLICATION, hooks, arguments)
     assert (ended.returncode, set(ended.stdout.splitlines())) == (0, {"a worker runs the job after the hooks"}), ended
+
+
+@pytest.mark.parametrize("wait_s", [60, 0], ids=["after its own start", "during its own start"])
+def test_the_application_can_start_the_object_in_a_worker_after_the_hooks(tmp_path: Path, wait_s: int) -> None:
+    ended = serve(tmp_path, APPLICATION, HOOKS_WITH_LATE_START.format(wait_s=wait_s), "-m gunicorn --preload")
+    assert ended.returncode == 0 and "started already" not in ended.stderr, ended
+    assert "the worker has started it" in ended.stdout and "a worker runs the job" in ended.stdout, ended
+
+
+def test_a_hook_can_start_the_object_in_a_thread(tmp_path: Path) -> None:
+    ended = serve(tmp_path, APPLICATION, HOOKS_WITH_THREAD, "-m gunicorn --preload")
+    assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended
 
 
 def test_a_launcher_leaves_its_jobs_to_the_workers_once_it_has_become_the_master(tmp_path: Path) -> None:

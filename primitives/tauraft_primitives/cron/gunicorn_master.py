@@ -2,7 +2,7 @@
 
 The master must not run jobs. It reaps every child process, so a job's failed subprocess would report success, and each
 new worker would share the connections that a job has opened. A worker therefore starts each cluster object with jobs
-that was open in the master, unless the application's own hooks have done so.
+that was open in the master. The application may start it too, before or afterwards.
 """
 
 from __future__ import annotations
@@ -64,14 +64,21 @@ def _after_fork() -> None:
         if frame.f_code.co_name == "spawn_worker":
             settings = frame.f_locals["self"].cfg
             settings.set("post_worker_init", _followed_by_start(settings.post_worker_init))
+            for cluster in _left_open():
+                cluster._share_start()
+
+
+def _left_open() -> list[Any]:
+    """Return the cluster objects with jobs that were open in the master, and whose jobs this worker has not started."""
+    inherited = [work for work, process in list(_started_in.items()) if process != os.getpid()]
+    return [work.holder for work in inherited if not work.tasks.is_closed]
 
 
 def _followed_by_start(hook: Callable[[Any], object]) -> Callable[[Any], None]:
     def post_worker_init(worker: Any) -> None:
         hook(worker)
-        for work, process in list(_started_in.items()):
-            if process != os.getpid() and not work.tasks.is_closed:
-                _start(work.holder)
+        for cluster in _left_open():
+            _start(cluster)
 
     return post_worker_init
 
