@@ -35,7 +35,7 @@ def lifespan(
     lifespan of your own, which is entered after the cluster has started.
 
     If the node fails, or ``inside`` ends early because of a lost hold or a failed task, the process logs the cause and
-    sends itself SIGTERM, so that the server exits and can be restarted. Under a test client, it does not.
+    exits, so that its server or supervisor can replace it. Under a test client, it does not.
 
     This process takes cron runs only after the startup of ``inside``. Before its shutdown, runs and claimed queue items
     get ``shutdown_timeout`` to finish, and no new ones begin. Under gunicorn, the shutdown begins after at most 15 s,

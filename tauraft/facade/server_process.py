@@ -5,6 +5,9 @@ therefore sends itself SIGTERM, so that its supervisor can restart it.
 
 Hypercorn's workers have no handler for SIGTERM, but their parent sends it to all of them as soon as one has exited. In such
 a worker, the lifespan postpones the signal, so that the shutdown which has already begun can finish.
+
+A Hypercorn worker that has lost its cluster exits with status 0, because Hypercorn replaces only such a worker. After any
+other status, it stops all workers and reports success, so that many supervisors would leave the server down.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class ServerProcess:
         self._is_stopping = True
         _log.error("%s: stopping this server so that it can be restarted, because %s", self._namespace, cause)
         if self._is_hypercorn_worker:
-            _terminate()
+            os._exit(0)
         else:
             signal.raise_signal(signal.SIGTERM)
 

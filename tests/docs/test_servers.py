@@ -67,6 +67,27 @@ async def inside(app):
 
 running = lifespan(cluster, inside)
 """
+FAILING_TASK = """
+import asyncio, os, tauraft
+from contextlib import asynccontextmanager
+from tauraft_integrations.starlette import lifespan
+
+async def fail_once():
+    while not os.path.exists("fail"):
+        await asyncio.sleep(0.05)
+    os.remove("fail")
+    raise ConnectionError
+
+@asynccontextmanager
+async def inside(app):
+    with open("workers", "a") as workers:
+        workers.write("x")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(fail_once())
+        yield
+
+running = lifespan(tauraft.AsyncCluster("/raft/x"), inside)
+"""
 STREAMLIT_PAGE = """
 import streamlit as st
 import tauraft
@@ -245,6 +266,14 @@ def test_hypercorn_lets_a_run_finish_after_its_first_worker_has_exited(server: S
     server.process.terminate()
     server.process.wait(TIMEOUT_S)
     assert (server.folder / "ended").exists()
+
+
+def test_hypercorn_replaces_a_worker_whose_lifespan_has_failed(server: Server) -> None:
+    server.start(FAILING_TASK + ASGI, "-m hypercorn --bind 127.0.0.1:PORT reports:app")
+    server.wait_for_page("up")
+    (server.folder / "fail").touch()
+    wait_until(lambda: server.read("workers") == "xx", "a second worker has started", timeout_s=TIMEOUT_S)
+    server.wait_for_page("up")
 
 
 def test_a_streamlit_page_can_run_again_and_then_runs_its_edited_job(server: Server) -> None:

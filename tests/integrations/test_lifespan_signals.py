@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import os
 import signal
 import sys
 from contextlib import asynccontextmanager, suppress
@@ -79,6 +80,17 @@ async def test_a_lifespan_that_is_ended_from_outside_sends_no_signal(signals):
         await state["tauraft"].close()
         await asyncio.sleep(0)
     assert not signals
+
+
+@pytest.mark.backend("asyncio")
+async def test_a_hypercorn_worker_that_loses_its_lock_exits_with_the_status_that_has_it_replaced(monkeypatch):
+    endings = []
+    monkeypatch.setitem(sys.modules, "hypercorn.asyncio.run", ModuleType("run"))
+    monkeypatch.setattr(multiprocessing, "parent_process", lambda: SimpleNamespace(is_alive=lambda: True))
+    monkeypatch.setattr(signal, "raise_signal", endings.append)
+    monkeypatch.setattr(os, "_exit", endings.append)
+    await lose_lock(*locking())
+    assert endings == [0]
 
 
 @pytest.mark.backend("asyncio")
