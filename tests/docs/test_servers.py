@@ -211,6 +211,17 @@ def test_the_flask_program_runs_in_debug_mode_without_a_reloader(server: Server)
     server.wait_for_page("all is well")
 
 
+def test_flasks_shell_runs_no_jobs(server: Server) -> None:
+    (server.folder / "reports.py").write_text(JOB + WSGI)
+    variables = {"TAURAFT_STATE_DIR": str(server.folder / "state"), "PYTHONPATH": os.environ["FLASK_PACKAGES"]}
+    shell = subprocess.run(
+        [sys.executable, "-m", "flask", "--app", "reports", "shell"],
+        input="import reports, time; time.sleep(3); print(reports.cluster.schedules.history('report')[0].state)\n",
+        cwd=server.folder, env=os.environ | variables, capture_output=True, text=True, check=True, timeout=TIMEOUT_S,
+    )  # fmt: skip
+    assert "FIRED" in shell.stdout and not server.read("ran")
+
+
 def hypercorn_launcher(options: str = "") -> str:
     return (
         ASGI + "from hypercorn import config, run\nif __name__ == '__main__':\n    run.run(config.Config.from_mapping("

@@ -9,9 +9,10 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
+import click
 import pytest
 from uvicorn import Config
 from uvicorn.supervisors.basereload import BaseReload
@@ -178,6 +179,23 @@ def test_the_parent_of_a_reloader_runs_jobs_until_the_first_edit(
             assert states(cluster) == ["FIRED", "OK"]
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+@pytest.mark.parametrize(
+    ("command", "has_prompt", "state"), [("shell", False, "FIRED"), ("shell", True, "OK"), ("worker", False, "OK")]
+)
+def test_flasks_shell_leaves_the_jobs_of_its_application_to_other_processes(
+    monkeypatch: pytest.MonkeyPatch, command: str, has_prompt: bool, state: str
+) -> None:
+    monkeypatch.setitem(sys.modules, "flask.cli", SimpleNamespace(ScriptInfo=dict))
+    monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
+    if not has_prompt:
+        monkeypatch.delattr(sys, "ps1")
+    with click.Context(click.Command(command), obj={}), MemoryCluster() as cluster:
+        cluster.cron("@yearly", name="job")(lambda tick: None)
+        cluster.schedules.trigger("job")
+        cluster.advance(10)
+        wait_until(lambda: states(cluster) == [state])
 
 
 @pytest.mark.slow

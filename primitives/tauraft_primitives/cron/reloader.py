@@ -2,6 +2,8 @@
 
 Django's parent takes no runs. The others take them until the first edit, because their jobs may need state that only the
 parent has set up, and because their child may not start the cluster at all.
+
+Flask's shell keeps its old code too, for as long as somebody leaves it open, so it takes no runs.
 """
 
 from __future__ import annotations
@@ -45,6 +47,15 @@ def only_reloads() -> bool:
     if "django" not in sys.modules or sys.argv[1:2] != ["runserver"] or "--noreload" in sys.argv:
         return False
     return os.environ.get("RUN_MAIN") != "true"
+
+
+def is_loading_flask_shell() -> bool:
+    """Return whether ``flask shell`` is importing the application. That has ended once the shell shows a prompt."""
+    flask_cli = sys.modules.get("flask.cli")
+    if flask_cli is None or hasattr(sys, "ps1"):
+        return False
+    context = sys.modules["click"].get_current_context(silent=True)
+    return context is not None and context.command.name == "shell" and isinstance(context.obj, flask_cli.ScriptInfo)
 
 
 def find_missed_edit() -> str | None:
