@@ -69,6 +69,13 @@ def post_worker_init(worker):
     app.state = "after the hooks"
     threading.Thread(target=app.cluster.start).start()
 """
+HOOKS_OF_ANOTHER_USER = """
+def post_worker_init(worker):
+    import app
+    def start():
+        raise PermissionError("data")
+    app.cluster.start = start
+"""
 ASYNC_APPLICATION = """
 import asyncio, tauraft
 
@@ -120,6 +127,11 @@ def test_a_launcher_leaves_its_jobs_to_the_workers_once_it_has_become_the_master
 def test_a_worker_serves_while_its_start_waits_for_a_quorum(tmp_path: Path) -> None:
     ended = serve(tmp_path, APPLICATION, HOOKS_WITHOUT_QUORUM, "-m gunicorn --preload")
     assert "the worker serves" in ended.stdout and "is still starting" in ended.stderr, ended
+
+
+def test_a_worker_that_cannot_start_the_object_says_why_it_has_tried(tmp_path: Path) -> None:
+    ended = serve(tmp_path, APPLICATION, HOOKS_OF_ANOTHER_USER, "-m gunicorn --preload")
+    assert ended.returncode and "start it only in the hook post_worker_init" in ended.stderr, ended
 
 
 def test_an_async_cluster_with_jobs_that_is_open_in_the_master_is_refused(tmp_path: Path) -> None:

@@ -98,6 +98,10 @@ def _start(cluster: Any) -> None:
             pass  # the worker is exiting
         except Exception as error:
             logger.error("this worker runs no cron jobs, because it could not start %r: %s", cluster, error)
+            error.add_note(
+                "Each gunicorn worker starts this object, because the master has started it and cannot run its cron "
+                "jobs. If the workers run as another user, start it only in the hook post_worker_init."
+            )
             failures.append(error)
 
     tasks = Tasks()
