@@ -61,6 +61,29 @@ def post_worker_init(worker):
             run()
     worker.run = start_and_run
 """
+HOOKS_WITH_BLOCK = """
+import multiprocessing, os, signal, tauraft
+
+def use(user):
+    import app
+    with app.cluster:
+        app.cluster.kv.put("key", "value")
+    try:
+        app.cluster.kv.get("key")
+    except tauraft.AlreadyClosed:
+        print(user, "has closed it", flush=True)
+
+def post_worker_init(worker):
+    import app
+    app.importer = os.getpid()  # the job then leaves the server running
+    def use_and_stop():
+        child = multiprocessing.get_context("fork").Process(target=use, args=["a child"])
+        child.start()
+        child.join()
+        use("the worker")
+        os.kill(os.getppid(), signal.SIGTERM)
+    worker.run = use_and_stop
+"""
 HOOKS_WITH_THREAD = """
 import threading
 
@@ -111,6 +134,12 @@ def test_the_application_can_start_the_object_in_a_worker_after_the_hooks(tmp_pa
     ended = serve(tmp_path, APPLICATION, HOOKS_WITH_LATE_START.format(wait_s=wait_s), "-m gunicorn --preload")
     assert ended.returncode == 0 and "started already" not in ended.stderr, ended
     assert "the worker has started it" in ended.stdout and "a worker runs the job" in ended.stdout, ended
+
+
+def test_a_with_block_leaves_the_object_open_in_a_worker_but_not_in_its_child(tmp_path: Path) -> None:
+    ended = serve(tmp_path, APPLICATION, HOOKS_WITH_BLOCK, "-m gunicorn --preload")
+    assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended
+    assert "a child has closed it" in ended.stdout and "the worker has closed it" not in ended.stdout, ended
 
 
 def test_a_hook_can_start_the_object_in_a_thread(tmp_path: Path) -> None:

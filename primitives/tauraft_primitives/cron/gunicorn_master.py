@@ -61,7 +61,8 @@ def _after_fork() -> None:
     A start at the fork would be too early: the worker has yet to drop its privileges and to run ``post_fork``.
     """
     for frame in _frames_of(_ARBITER) if _started_in else ():
-        if frame.f_code.co_name == "spawn_worker":
+        # A worker's own child has this frame too, but another parent.
+        if frame.f_code.co_name == "spawn_worker" and frame.f_locals["self"].pid == os.getppid():
             settings = frame.f_locals["self"].cfg
             settings.set("post_worker_init", _followed_by_start(settings.post_worker_init))
             for cluster in _left_open():

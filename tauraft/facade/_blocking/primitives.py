@@ -145,6 +145,7 @@ class Primitives(With):
         self._outlives_block = False
         # Set by ``_share_start``. It has the call of ``start`` that is under way, by process id, so a fork inherits none.
         self._starters: dict[int, object] | None = None
+        self._shared_in: int | None = None  # the id of the process that has called ``_share_start``
         if not job_process.is_spawned_job:
             self._caller = caller
         if on_session is not None:
@@ -207,8 +208,9 @@ class Primitives(With):
         """Let each further ``start`` wait for one that is under way, and do nothing if the object is running.
 
         This is for a process in which tauraft starts the object, because the application may do so too, at any time.
+        A ``with`` block leaves the object open in this process, because a close would end its cron jobs.
         """
-        self._starters = {}
+        self._starters, self._shared_in = {}, os.getpid()
 
     def _start(self, wait_timeout: float | None) -> Self:
         if self._caller.is_forked:
@@ -303,10 +305,10 @@ class Primitives(With):
         guard, self._sigterm = self._sigterm, None
         try:
             is_told_to_end = guard is not None and guard.ended(error)
-            if not self._outlives_block:
-                self.close()
-            else:
+            if self._outlives_block:
                 self._started_at_first_use = self._caller
+            elif self._shared_in != os.getpid():
+                self.close()
         finally:
             if guard is not None:
                 guard.closed()
