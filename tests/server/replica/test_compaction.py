@@ -103,9 +103,9 @@ def test_a_large_state_is_snapshotted_less_often(monkeypatch: pytest.MonkeyPatch
     taken: list[int] = []
     take = SnapshotMover.take
 
-    async def counted(*arguments: object) -> SnapshotMeta:
+    async def counted(*arguments: object, **options: object) -> SnapshotMeta:
         taken.append(1)
-        return await take(*arguments)  # type: ignore[arg-type]
+        return await take(*arguments, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(SnapshotMover, "take", counted)
 

@@ -10,6 +10,7 @@ cannot take snapshots itself asks its leader for the newest one (``ask_leader``,
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 import trio
@@ -150,13 +151,15 @@ class Compaction:
                 await trio.sleep(APPLIED_POLL_S)
                 return self._log.snapshot.index
             generation, begun = machine.generation, _Applied.by(machine)
+            # A start replays only the entries after the newest snapshot, even if the log still has earlier ones. Their
+            # SQL history must therefore be durable before the snapshot is (SAFETY 131).
+            flush = partial(self._recorder.flush, durable=True)
             try:
-                meta = await self._snapshots.take(machine, lambda: machine.generation == generation)
+                meta = await self._snapshots.take(
+                    machine, lambda: machine.generation == generation, before_commit=flush
+                )
             except SnapshotNotFound:
                 return machine.applied_index  # a newer snapshot from the leader has replaced the state in the meantime
-            # After a crash, unwritten SQL history is rebuilt from the log. Flush the history before the log is
-            # compacted.
-            await self._recorder.flush(durable=True)
             if machine.generation == generation:
                 before, self._newest = self._newest, begun
                 self.cut(meta, (begun.index - before.index) // 4)

@@ -19,7 +19,7 @@ the snapshot on disk is the replica's state. Next the old rows are freed, and fi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final
@@ -272,15 +272,24 @@ class SnapshotMover:
 
     # Taking.
 
-    async def take(self, machine: Machine, still: Callable[[], bool], progress: Progress | None = None) -> SnapshotMeta:
+    async def take(
+        self,
+        machine: Machine,
+        still: Callable[[], bool],
+        progress: Progress | None = None,
+        *,
+        before_commit: Callable[[], Awaitable[None]] | None = None,
+    ) -> SnapshotMeta:
         """Take a snapshot of the current state, without blocking writes, and return its metadata.
+
+        ``before_commit`` is awaited after the state has been frozen, and before a restart could find the snapshot.
 
         Raise ``SnapshotNotFound`` if the callback ``still`` returns False, which means that the state was replaced in
         the meantime. Raise ``SnapshotCorrupt`` if the written rows do not match the state's digest. After either error,
         the caller must not compact the log.
         """
         began_ns = self._clock.monotonic_ns()
-        manifest = await self._write(self._store, machine, still, progress)
+        manifest = await self._write(self._store, machine, still, progress, before_commit)
         self.newest_bytes = self.state_bytes = manifest.size_bytes
         self.taking.add(self._clock.monotonic_ns() - began_ns)
         return manifest.meta
@@ -297,6 +306,7 @@ class SnapshotMover:
         machine: Machine,
         still: Callable[[], bool],
         progress: Progress | None,
+        before_commit: Callable[[], Awaitable[None]] | None = None,
     ) -> Manifest:
         await self._fold_digest(machine)
         if machine.state.is_discarded:
@@ -326,6 +336,8 @@ class SnapshotMover:
 
         try:
             file = await self.run_in_worker(lambda: _begin_rows(writer))
+            if before_commit is not None:
+                await before_commit()
             if not still():
                 raise SnapshotNotFound(_ABANDONED)
             since_pause = 0  # counts rows across tables, because most tables are small
