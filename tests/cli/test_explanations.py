@@ -9,7 +9,9 @@ import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -42,6 +44,13 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
 def leave_data_of(namespace: str, state: Path) -> None:
     state.mkdir(mode=0o700, exist_ok=True)
     (state / encode_namespace(namespace) / encode_namespace(namespace)).mkdir(parents=True)
+
+
+def test_ending_a_suspension_says_how_to_fire_the_failed_timers(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = SimpleNamespace(resume_plugin=lambda name: "suspended")
+    monkeypatch.setattr(target.Target, "client", lambda self, **_: nullcontext(client))
+    code, text = run("resume-plugin acme.store")
+    assert code == 0 and "failed timers, run this again" in text
 
 
 def test_the_help_lists_each_command_once_with_the_everyday_ones_first(run: Run) -> None:
