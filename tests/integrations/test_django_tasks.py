@@ -217,6 +217,85 @@ def test_results_of_finished_tasks_expire(backend: TauraftBackend, tauraft_clust
             backend.get_result(unknown)
 
 
+def stored_ids(backend: TauraftBackend) -> set[str]:
+    return {key.rpartition("/")[2] for key in backend.cluster.kv.keys("django/tasks/")}
+
+
+@pytest.mark.parametrize(
+    ("how", "count"), [("purge", 3), ("cancel", 3), ("delete", 3), pytest.param("purge", 300, marks=pytest.mark.slow)]
+)
+def test_a_worker_deletes_the_records_of_removed_items_and_no_others(
+    how: str, count: int, backend: TauraftBackend, tauraft_cluster: MemoryCluster
+) -> None:
+    kept = [note.enqueue(), fail.enqueue()]
+    work()
+    mail = note.using(queue_name="mail")
+    kept += [mail.enqueue() for _ in range(count)]
+    kept.append(mail.using(run_after=timezone.now() + timedelta(days=1)).enqueue())
+    backend.claim("mail", timeout=0).bury("by an operator")
+    removed = [note.enqueue() for _ in range(count)]
+    queue = tauraft_cluster.queue("django/tasks/default/default")
+    if how == "cancel":
+        assert all(queue.cancel(result.id) for result in removed)
+    else:
+        getattr(queue, how)()
+    with pytest.raises(TaskResultDoesNotExist):
+        removed[0].refresh()
+    with backend.claim("mail", timeout=0):
+        work()
+        assert stored_ids(backend) == {result.id for result in kept}
+        for result in kept:
+            backend._delete_if_orphan(result.id)  # as after a stale listing
+            result.refresh()
+
+
+def test_a_sweep_frees_a_full_quota(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
+    note.enqueue()
+    tauraft_cluster.queue("django/tasks/default/default").purge()
+    tauraft_cluster.set_quota(1)
+    tauraft_worker.Worker(backend)._sweep(in_background=True)
+    assert not stored_ids(backend)
+
+
+def test_a_sweep_keeps_keys_that_are_not_its_records(backend: TauraftBackend) -> None:
+    kv = backend.cluster.kv
+    entry = kv.get(f"django/tasks/default/{note.enqueue().id}")
+    assert entry is not None
+    kv.put("django/tasks/default/eu/other", entry.value)
+    kv.put("django/tasks/default/text", b"no record")
+    work()
+    assert {"other", "text"} <= stored_ids(backend)
+
+
+@pytest.mark.parametrize("call", ["get_result", "_delete_if_orphan"])
+def test_a_task_that_finishes_before_its_item_is_read_keeps_its_result(
+    call: str, backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result, get = note.enqueue(), tauraft.Queue.get
+
+    def finish_and_get(queue: tauraft.Queue, id: str) -> Any:
+        backend.run(backend.claim("default", timeout=0), "other")
+        return get(queue, id)
+
+    monkeypatch.setattr(tauraft.Queue, "get", finish_and_get)
+    getattr(backend, call)(result.id)
+    assert backend.get_result(result.id).status == "SUCCESSFUL"
+
+
+def test_a_refused_read_of_an_item_deletes_nothing_and_fails_nobody(
+    backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def refuse(queue: tauraft.Queue, id: str) -> None:
+        raise tauraft.Refused("not allowed")
+
+    result = note.enqueue()
+    backend.cluster.queue("django/tasks/default/default").purge()
+    monkeypatch.setattr(tauraft.Queue, "get", refuse)
+    work()
+    assert "could not delete the records of purged tasks" in caplog.text
+    assert backend.get_result(result.id).status == "READY"
+
+
 def test_a_task_whose_worker_died_runs_again_until_it_has_had_its_attempts(backend: TauraftBackend) -> None:
     def die(context: ClaimedTaskContext) -> None:
         assert backend.get_result(context.task_result.id).status == "RUNNING"
@@ -361,6 +440,7 @@ def serve(claim, worker_id):
 
 worker = Worker(types.SimpleNamespace())
 worker.work = lambda *_, **__: fork(lambda: signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
+worker._sweep = lambda in_background: None
 worker.run_until_empty(["default"])
 worker = Worker(types.SimpleNamespace(claim=lambda *_: None, run=serve))
 worker.run(["default"])

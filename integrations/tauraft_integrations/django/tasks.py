@@ -12,6 +12,9 @@ item returns to the queue. The next worker then checks the key. If the task alre
 acknowledges the item. Otherwise it runs the task again, up to ``max_attempts`` times in total. A task therefore runs at
 least once, or at most once if ``max_attempts`` is 1.
 
+A purge, a cancellation or the deletion of a queue removes only the item. Workers therefore sweep the keys now and then,
+and delete each unfinished record whose item is gone. Ids are never reused, so such an item cannot come back.
+
 On Django 5.2 this module uses the ``django-tasks`` package, on which Django's own task framework is based.
 """
 
@@ -22,7 +25,7 @@ import json
 import logging
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
@@ -41,7 +44,7 @@ from django.utils.crypto import get_random_string
 from django.utils.module_loading import import_string
 
 import tauraft
-from tauraft.commands import Enqueue, Put
+from tauraft.commands import Delete, Enqueue, Put
 from tauraft.types import as_seconds
 from tauraft_integrations.clusters import AnyCluster, cluster_at
 
@@ -71,6 +74,8 @@ UNKNOWN_DELAY_S: Final = 10.0
 UNKNOWN_CLAIMS: Final = 60
 SPARE_CLAIMS: Final = 20  # for deliveries that end before the task starts
 QUOTA_PAUSE_S: Final = 5.0  # the pause between attempts to store a record while the quota is exceeded
+LIVE_STATES: Final = ("ready", "delayed", "claimed", "dead")  # an item in any other state is never delivered again
+LISTED_AT_ONCE: Final = 250  # other commands wait while a member lists a page
 
 logger = logging.getLogger(__name__)
 
@@ -275,7 +280,24 @@ class TauraftBackend(BaseTaskBackend):
             entry = None  # the id is too long to be a key, which can happen when it comes from a URL
         if entry is None:
             raise TaskResultDoesNotExist(result_id)
-        return Record.decode(entry.value).result(result_id, self.alias)
+        record = Record.decode(entry.value)
+        try:
+            is_orphan = self._is_orphan(result_id, record)
+        except tauraft.TauraftError:  # for example, this process may read keys but not queues
+            is_orphan = False
+        if is_orphan:
+            latest = self.cluster.kv.get(entry.key)  # the task may have finished between the two reads
+            if latest is None or latest.revision == entry.revision:
+                raise TaskResultDoesNotExist(result_id)
+            record = Record.decode(latest.value)
+        return record.result(result_id, self.alias)
+
+    def _is_orphan(self, id_: str, record: Record) -> bool:
+        """Return whether ``record`` is unfinished and its item is gone. Check afterwards that it has not changed."""
+        if record.is_finished:
+            return False
+        item = self.cluster.queue(self._name(record.queue_name)).get(id_)
+        return item is None or item.state not in LIVE_STATES
 
     # ---- for workers ----
 
@@ -382,6 +404,43 @@ class TauraftBackend(BaseTaskBackend):
                 claim.check()
                 logger.warning("task %s: %s; trying again", claim.id, error)
                 time.sleep(QUOTA_PAUSE_S if isinstance(error, tauraft.QuotaExceeded) else error.retry_after or 0.1)
+
+    def _sweep(self) -> Iterator[None]:
+        """Delete the unfinished records whose items are gone. Yield between steps, so that the caller can stop.
+
+        The listings only choose what to check, so they may be stale. They spare a request for each pending task.
+        """
+        cluster, prefix = self.cluster, self._name("")
+        live: set[str] = set()
+        cursor = None
+        while True:
+            rows = cluster.browse("tauraft_queues_items", prefix=prefix, limit=LISTED_AT_ONCE, cursor=cursor)
+            live.update(row["key_1"] for row in rows if row["state"] in LIVE_STATES)
+            yield
+            if (cursor := rows.cursor) is None:
+                break
+        while True:
+            keys = cluster.kv.sizes(prefix, limit=LISTED_AT_ONCE, cursor=cursor)
+            for key in keys:
+                id_ = key.key.removeprefix(prefix)
+                # A result has a ttl. A key with a further slash belongs to a backend whose alias begins with ours.
+                if key.expires_in is None and id_ not in live and "/" not in id_:
+                    self._delete_if_orphan(id_)
+                    yield
+            yield
+            if (cursor := keys.cursor) is None:
+                break
+
+    def _delete_if_orphan(self, id_: str) -> None:
+        kv = self.cluster.kv
+        if (entry := kv.get(self._name(id_))) is None:
+            return
+        try:
+            record = Record.decode(entry.value)
+        except (TypeError, ValueError):
+            return  # another program or a later release wrote this key
+        if self._is_orphan(id_, record):
+            kv.transaction([tauraft.Compare(entry.key, "revision", "==", entry.revision)], [Delete(entry.key)])
 
     def _name(self, name: str) -> str:
         """Return the name under which a queue or a task's key is stored in the cluster."""
