@@ -21,7 +21,7 @@ always go into the same file. Their headers then say 7, 7 and 8. The first two b
 discards them if the third is missing.
 
 Nothing else depends on these files (SAFETY 24). Appends are not synced, because replaying the log after a crash records
-the lost changes again. ``sync`` only has to be called before the log is compacted. Files of another cluster or format
+the lost changes again. ``sync`` only has to be called before a snapshot is stored. Files of another cluster or format
 are deleted. docs/internals/sql.md explains why DuckDB's own file format is not used. All calls block, and must come
 from one thread at a time.
 """
