@@ -29,6 +29,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from hashlib import blake2b
 from heapq import merge
 from itertools import chain, islice, takewhile
@@ -39,7 +40,6 @@ from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, appl
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.fsm.wording import worded
-from tauraft.records import replace
 from tauraft.types import NOBODY, Owner, Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
 from tauraft_primitives.locks.messages import (
