@@ -17,13 +17,13 @@ from itertools import islice
 from typing import Final
 
 from tauraft import errors
-from tauraft.errors import CommandFailed, InvalidCommand, PluginSuspended
+from tauraft.errors import CommandFailed, InvalidCommand, PluginSuspended, TauraftError
 from tauraft.fsm.codecs.codec import BAD_VALUE, names_of
 from tauraft.fsm.declarations.fingerprints import fingerprint_of
 from tauraft.fsm.tables.kept import needs_other_code
 from tauraft.limits import MAX_KEY_BYTES
 from tauraft.server.state_machine.notifications import Notifications
-from tauraft.server.state_machine.runner import Runner
+from tauraft.server.state_machine.runner import NOT_ACTIVE, Runner
 from tauraft.server.state_machine.tables import MissingRow, TimerRow
 from tauraft.server.state_machine.timers import END, FAILED_NS, KEPT_NS
 from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
@@ -65,16 +65,11 @@ class KeptTimers:
         if not is_editable(timer.fsm, self._state.level) or not self._needs_other_code(timer.payload):
             return False
         self._schedule(timer, KEPT_NS)
-        if (command := names_of(timer.payload)) not in self._logged:
-            self._logged.add(command)
-            with suppress(Exception):  # a faulty log handler must not interrupt an entry
-                _log.warning(
-                    "%s: the timer %.100r is due, but this release cannot read its command %s. Such timers are kept until "
-                    "a release has that method and its parameters. To discard them, deploy one in which the method does nothing",
-                    timer.fsm,
-                    timer.key,
-                    "/".join(command),
-                )
+        self._log_once(
+            timer,
+            "%s: the timer %.100r is due, but this release cannot read its command %s. Such timers are kept until "
+            "a release has that method and its parameters. To discard them, deploy one in which the method does nothing",
+        )
         return True
 
     def keep_if_outdated(self, timer: TimerRow) -> bool:
@@ -101,17 +96,47 @@ class KeptTimers:
             return False
         error = errors.decode(encoded_error)
         is_unreadable = needs_other_code(error)  # SAFETY 115
-        if not is_unreadable and not isinstance(error, (CommandFailed, PluginSuspended)):
+        names = {*self._runner.trace.since_timer}
+        if (lacking := self._runner.trace.lacking) and error.code in (InvalidCommand.code, NOT_ACTIVE):
+            names |= lacking
+            self._log_lacking(timer, error)
+        elif not is_unreadable and not isinstance(error, (CommandFailed, PluginSuspended)):
             return False
-        names = {*self._runner.trace.since_timer, *dict(timer.failed_with)}
         if isinstance(error, PluginSuspended):
             names.update(name for name in self._system.manifest if name == error.plugin)
-        marks = [(name, self._code_mark(name)) for name in sorted(names)]
+        failed = replace(timer, missed=self._missing_row() or timer.missed)
+        self._keep_failed(failed, names, KEPT_NS if is_unreadable else FAILED_NS)
+        return True
+
+    def keep_if_inactive(self, timer: TimerRow, error: TauraftError) -> bool:
+        """Keep a timer whose command belongs to another plugin that cannot run it yet. Return whether it is kept."""
+        name = names_of(timer.payload)[0]
+        if not is_editable(timer.fsm, self._state.level) or name == timer.fsm or name in self._system.retired:
+            return False
+        self._log_lacking(timer, error)
+        self._keep_failed(timer, {name}, FAILED_NS)
+        return True
+
+    def _log_lacking(self, timer: TimerRow, error: TauraftError) -> None:
+        self._log_once(
+            timer,
+            "%s: the timer %.100r with the command %s needs another plugin (%s). Such timers are kept, and fire again "
+            "when that plugin is activated, upgraded or resumed",
+            error,
+        )
+
+    def _log_once(self, timer: TimerRow, text: str, *details: object) -> None:
+        if (command := names_of(timer.payload)) not in self._logged:
+            self._logged.add(command)
+            with suppress(Exception):  # a faulty log handler must not interrupt an entry
+                _log.warning(text, timer.fsm, timer.key, "/".join(command), *details)
+
+    def _keep_failed(self, timer: TimerRow, names: set[str], at_ns: int) -> None:
+        """Set a timer aside, with the code marks of the plugins ``names`` and of those in its earlier failures."""
+        marks = [(name, self._code_mark(name)) for name in sorted({*names, *dict(timer.failed_with)})]
         # The earlier marks stay. Otherwise two releases that both fail would fire the timer at each change of leader.
         failed_with = (*(one for one in timer.failed_with if one not in marks), *marks)[-MAX_MARKS:]
-        failed = replace(timer, failed_with=failed_with, missed=self._missing_row() or timer.missed)
-        self._schedule(failed, KEPT_NS if is_unreadable else FAILED_NS)
-        return True
+        self._schedule(replace(timer, failed_with=failed_with), at_ns)
 
     def _missing_row(self) -> MissingRow | None:
         """Return the row on whose absence the last timer has failed, unless that timer had deleted the row itself."""

@@ -70,6 +70,7 @@ F = TypeVar("F", bound=FSM)
 Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
 # The result of a command that was rolled back because it needs the paused plugin. Compare it by identity.
 POSTPONED: Final[Result] = (None, b"postponed", False)
+NOT_ACTIVE: Final = "not-active"  # the code with which ``context.read`` refuses a plugin that is not active
 # What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
 # the timer counter and the count of user commands.
 _Mark: TypeAlias = tuple[int, int, int, int, int, int]
@@ -352,12 +353,18 @@ class Runner:
                     wanted=fsm.version,
                 )
             )
-            raise Refused("not-active", f"{fsm.fsm_name} {why}")
+            raise self._lacking(fsm.fsm_name, Refused(NOT_ACTIVE, f"{fsm.fsm_name} {why}"))
         if not self.checks_deadlines(fsm.fsm_name) or self._lanes.has_overdue_data(fsm.fsm_name, self.state.data_ns):
             self.wait_for_timers(fsm.fsm_name)  # the reader sees the rows, and not what the handlers make of them
         if self.state.paused and self._must_wait_for(fsm.fsm_name):
             raise self._postpone()
         return found
+
+    def _lacking(self, name: str, error: errors.TauraftError) -> errors.TauraftError:
+        """Return ``error``, and note that the running timer needs another state of the plugin ``name`` (SAFETY 125)."""
+        if not self._has_caller and not is_bundled(name):
+            self.trace.lacking.add(name)
+        return error
 
     def _must_wait_for(self, name: str) -> bool:
         """Return whether a reader must wait, because the plugin has yet to see a due timer or the end of a session.
@@ -799,7 +806,7 @@ class Runner:
         message = self.read_parts.pop(payload, None)
         inactive = self.why_inactive(payload, message)
         if inactive is not None:
-            raise inactive
+            raise self._lacking(names_of(payload)[0], inactive)
         if message is not None:
             return message
         if type(self.state.fsms.get(names_of(payload)[0])) is Dormant:  # decoding imports the plugin

@@ -233,3 +233,57 @@ def test_a_timer_that_missed_a_row_which_it_had_deleted_fires_after_a_deployment
         simulated.upgrade([store()])
         simulated.advance(5)
         assert client.query(plugin.keys()) == [] and not failed_timers(client)
+
+
+class Audit(FSM, name="acme.audit"):
+    notes: Table[int, None]
+
+    @applies
+    def note(self, context: Context) -> None:
+        self.notes[context.revision] = None
+
+    @answers
+    def count(self) -> int:
+        return len(self.notes)
+
+
+class FirstFees(FSM, name="acme.fees"):
+    @applies
+    def waive(self, context: Context) -> None: ...
+
+
+def audited(way):
+    """Return a later release whose timer needs ``Audit`` in this way."""
+
+    class Fees(FSM, name="acme.fees", reads=(Audit,)):
+        @applies
+        def begin(self, context: Context) -> None:
+            context.schedule("fee", timedelta(seconds=1), Audit.note() if way == "schedule" else Fees.collect())
+
+        @applies
+        def collect(self, context: Context) -> None:
+            if way == "read":
+                context.read(Audit)
+            try:
+                context.run(Audit.count() if way == "query" else Audit.note())
+            except Refused:
+                if way == "refuse":
+                    raise Refused("over") from None
+                raise
+            if way == "query":
+                context.run(Audit.note())
+
+    return Fees
+
+
+@pytest.mark.parametrize("way", ["run", "query", "read", "schedule", "refuse"])
+def test_a_timer_that_needs_a_new_plugin_fires_once_that_is_active(way):
+    plugin, is_kept = audited(way), way != "refuse"
+    with SimulatedCluster(plugins=[FirstFees]) as simulated:
+        simulated.upgrade([plugin, Audit], replicas=[0])
+        (client := simulated.client()).submit(plugin.begin())
+        simulated.advance(5)
+        assert bool(failed_timers(client)) is is_kept
+        simulated.upgrade([plugin, Audit])
+        simulated.advance(5)
+        assert client.query(Audit.count()) == int(is_kept) and not failed_timers(client)

@@ -19,6 +19,7 @@ class PluginTrace:
         self.reached: set[str] = set()
         self.called: list[str] = []  # by the current command, in order
         self.since_timer: set[str] = set()  # those that have run since the last timer of one of them began
+        self.lacking: set[str] = set()  # those that this timer has needed, but whose active version could not serve it
 
     def note_run(self, name: str) -> None:
         """Record that code of the plugin ``name`` has taken part in this step."""
@@ -31,6 +32,7 @@ class PluginTrace:
         if not is_bundled(name):
             self.called.append(name)
             self.since_timer.clear()
+            self.lacking.clear()
 
     def end_command(self, has_succeeded: bool) -> None:
         self.ran.update(self.called)
