@@ -107,6 +107,16 @@ async def test_a_leader_that_refuses_an_edit_stores_nothing_of_it(world):
 
 
 @pytest.mark.simulation(seed=0, replicas=1)
+@pytest.mark.parametrize(("before", "after"), [((), ("note",)), (("note",), ())])
+async def test_a_renamed_table_is_refused_if_its_rows_gain_or_lack_a_field(world, before, after):
+    (node,) = await start(world, *before)
+    async with world.client() as client:
+        await client.submit(release().order("a"))
+    with pytest.raises(UpgradeFailed, match="renamed to sales"):
+        await deploy(node, "new name", *after)
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
 async def test_an_empty_table_may_be_renamed(world):
     (node,) = await start(world)
     await deploy(node, "new name")

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tauraft.fsm import FSM, Table
+from tauraft.fsm.declarations.compatibility import Incompatible, Node, merge
 from tauraft.fsm.packing import unpack_bytes
 
 
@@ -26,12 +27,11 @@ def lacking_tables(fsm: FSM, schema: bytes) -> list[str]:
 def renamed_table(
     name: str, stored: bytes, release: bytes, tables: Iterable[Table[Any, Any]]
 ) -> tuple[str, str] | None:
-    """Return a table with rows that the plugin's ``release`` lacks, and a table of the same types that it adds."""
+    """Return a table with rows that the plugin's ``release`` lacks, and a table that it adds whose types fit them."""
     before, after = _table_types(stored), _table_types(release)
     lacking = [_name_of(table) for table in tables if not table.is_declared and table.owner == name and table.rows]
-    return next(
-        ((old, new) for old in lacking for new in after if new not in before and after[new] == before.get(old)), None
-    )
+    pairs = ((old, new) for old in lacking if old in before for new in after if new not in before)
+    return next(((old, new) for old, new in pairs if _fit(before[old], after[new])), None)
 
 
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
@@ -67,7 +67,17 @@ def table_warnings(fsms: Iterable[FSM], tables: Iterable[Table[Any, Any]]) -> It
             )
 
 
-def _table_types(schema: bytes) -> dict[str, object]:
+def _fit(stored: tuple[Node, Node], new: tuple[Node, Node]) -> bool:
+    """Return whether one table may have both these types of its keys and rows, in different releases."""
+    try:
+        for one, other in zip(stored, new, strict=True):
+            merge(one, other, "")
+    except Incompatible:
+        return False
+    return True
+
+
+def _table_types(schema: bytes) -> dict[str, tuple[Node, Node]]:
     parts = unpack_bytes(schema)
     return {
         part.removeprefix("table "): (parts[f"key of {part}"], parts[part])
