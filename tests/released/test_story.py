@@ -24,9 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 # No replay runs these messages, because they matter only to third-party plugins, and so are in prepared entries.
 ONLY_ON_THE_LEADER = {(SYSTEM, "RetryTimers")}
 # The system's own tables do not declare their level.
-SYSTEM_TABLES = {
-    8: ("attachments", "data_timers", "index_sizes", "passes", "past_leaders", "pieces", "stops", "waiting_commands")
-}
+SYSTEM_TABLES = {8: ("attachments", "data_timers", "index_sizes", "passes", "pieces", "stops", "waiting_commands")}
 
 
 class ObservedStory(Story):

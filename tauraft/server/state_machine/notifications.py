@@ -2,8 +2,7 @@
 
 A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers. It is queued while the plugin is paused
 (``postponed``) or suspended (``System.missed_calls``). It is also queued there if this leader's code cannot read the
-command or a row that the handler needs, and then waits for a leader that can (SAFETY 115). The end of a session also
-waits for any release that may have granted it a hold of which this one does not know (``effects.past_leaders``).
+command or a row that the handler needs, and then waits for a leader that can (SAFETY 115).
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.declarations.options import FsmOptions
 from tauraft.fsm.tables.kept import needs_other_code
 from tauraft.server.state_machine import levels
-from tauraft.server.state_machine.effects.past_leaders import beyond_reach, reaches_any
 from tauraft.server.state_machine.postponed import PostponedWork
 from tauraft.server.state_machine.runner import Raised, Runner
 from tauraft.server.state_machine.sessions.answers import Answers
@@ -61,10 +59,7 @@ class Notifications:
             )
             for handler in fsm.session_ended_handlers()
         ]
-        has_more = state.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
-        if not has_more and self._system.past_leaders.rows and (lacking := beyond_reach(runner, fsm, session_id)):
-            self._note_once(MissedCall(fsm.fsm_name, session_id, lacking=lacking))
-        return has_more
+        return state.level >= levels.ENDS_IN_PORTIONS and any(answer is True for answer in answers)
 
     def tell_withdrawn(
         self, session_id: int, sequence: int, payload: bytes, revision: int, *, has_ended: bool = False
@@ -146,9 +141,7 @@ class Notifications:
         untried = (
             (place, call)
             for place, call in self._system.missed_calls.items()
-            if call not in self._unreadable
-            and self._runner.why_suspended(call.fsm) is None
-            and (not call.lacking or reaches_any(self._runner, self._state.fsms[call.fsm], call.lacking))
+            if call not in self._unreadable and self._runner.why_suspended(call.fsm) is None
         )
         return list(islice(untried, MAX_RETRIED))
 
@@ -169,9 +162,6 @@ class Notifications:
 
     def _keep_for_other_code(self, call: MissedCall) -> None:
         self._unreadable.add(call)
-        self._note_once(call)
-
-    def _note_once(self, call: MissedCall) -> None:
         if not self.has_missed(call):
             self.note_missed(call)
 

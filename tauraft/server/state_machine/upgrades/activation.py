@@ -185,7 +185,7 @@ class Activation:
         self._system.manifest[name] = ActiveVersion(command.version, digest, command.package)
         self._system.trials.pop(name, None)
         self._system.retired.pop(name, None)
-        self._system.forget_schema(name)
+        self._system.schemas.pop(name, None)
         runner.finish_scope(first)
         if old is not None:
             self.reshaped.setdefault(name, before)

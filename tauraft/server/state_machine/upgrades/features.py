@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Final
 
 from tauraft.fsm.declarations.compatibility import Node
-from tauraft.fsm.packing import pack_bytes, unpack_bytes
+from tauraft.fsm.packing import unpack_bytes
 
 HASH_BYTES: Final = 8
 
@@ -30,13 +30,6 @@ def rank_of(listed: bytes, schema: bytes) -> int:
     """Return a number that is greater for a newer release. Features that the cluster has not accepted do not count."""
     features = _features_of(schema)
     return sum(1 << place for place, feature in enumerate(_split(listed)) if feature in features)
-
-
-@lru_cache(maxsize=256)
-def table_features_of(listed: bytes, schema: bytes) -> int:
-    """Return a mask with a bit for each listed feature that the tables of ``schema`` have."""
-    tables = {part: node for part, node in unpack_bytes(schema).items() if part.startswith(("table ", "key of table "))}
-    return rank_of(listed, pack_bytes(tables))
 
 
 def _split(listed: bytes) -> list[bytes]:

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 from tauraft.core import Entry, EntryKind
 from tauraft.server.state_machine import PIECE_BYTES, STRUCTURAL, Batch, Machine, Registry, pack_item
-from tauraft.server.state_machine.effects.past_leaders import note_leader
 from tauraft.server.state_machine.timers import TIMER_TABLES
 from tests.primitives.harness import Harness
 
@@ -77,8 +76,6 @@ class Preparing(Harness):
         assert (told, whole_state(self.machine)) == (told_by_follower, whole_state(self.follower))
         if self.direct is not None:
             assert self.append(self.batch(items), [self.direct]) == [told]
-            if batches[0].effects:
-                note_leader(self.direct.runner, self.direct.receipts.third_party)
             assert whole_state(self.direct) == whole_state(self.follower)
             assert frames_of(self.direct) == frames_of(self.follower)
         for outcome in told[0]:

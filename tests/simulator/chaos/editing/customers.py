@@ -111,7 +111,6 @@ class Customers:
             for group in range(groups):
                 self._check_lookup(index, group, await client.query(code.Shop.look_up(index, group, True)), now_s)
         assert await client.query(code.Shop.waiting()) == 0, "the shop still has the tickets of callers that have left"
-        assert await client.query(code.Shop.leaked()) == [], "sessions that have ended still have holds in the shop"
 
     async def write_once_more(self, client: SimulatedClient) -> None:
         """Make each kind of change with the last release. None of them may fail."""

@@ -166,8 +166,6 @@ class Shop(FSM, name={name!r}):
     @applies(AwaitParcel)
     def await_parcel(self, command: AwaitParcel, context: Context) -> Ticket[int]:
         ticket, name = context.wait(AwaitParcel), command.name
-        for table in {release.tables}:
-            getattr(self, table)["session " + str(ticket.session)] = ticket.session
         if (name, "parcel") in self.notes:
             context.answer(ticket, self.notes[name, "parcel"])
         else:
@@ -181,13 +179,6 @@ class Shop(FSM, name={name!r}):
     @session_ended
     def note_end(self, session: int, context: Context) -> None:
         self.ended[session] = random.getrandbits(30)
-        for table in {release.tables}:
-            getattr(self, table).pop("session " + str(session), None)
-
-    @answers
-    def leaked(self) -> list[int]:
-        holds = [row for table in {release.tables} for _, row in getattr(self, table).range("session ", "session!")]
-        return [session for session in holds if session in self.ended]
 
     @answers
     def facts(self, name: str) -> dict[str, int]:
