@@ -74,6 +74,7 @@ EDITS = {
     "weight": [("    # fields", "    weight: int = 0")],
     "other default": [("price: int = 100", "price: int = 200")],
     "new name": [("orders: Table", "sales: Table"), ("self.orders[name] =", "self.sales[name] =")],
+    "unrelated table": [("orders: Table[str, Order]", "coupons: Table[str, str | None]")],
     "sales": [("    # tables", "    sales: Table[str, Order]")],
     "other timer": [
         ("def remind(self, context: Context, name: str", "def remind(self, context: Context, name: str, times: int"),

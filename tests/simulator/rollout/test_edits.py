@@ -117,6 +117,14 @@ async def test_a_renamed_table_is_refused_if_its_rows_gain_or_lack_a_field(world
 
 
 @pytest.mark.simulation(seed=0, replicas=1)
+async def test_a_release_may_remove_a_table_and_add_one_of_an_unrelated_optional_type(world):
+    (node,) = await start(world)
+    async with world.client() as client:
+        await client.submit(release().order("a"))
+    await deploy(node, "unrelated table")
+
+
+@pytest.mark.simulation(seed=0, replicas=1)
 async def test_an_empty_table_may_be_renamed(world):
     (node,) = await start(world)
     await deploy(node, "new name")

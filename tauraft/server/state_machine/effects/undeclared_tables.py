@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.declarations.compatibility import Incompatible, Node, merge
+from tauraft.fsm.declarations.compatibility import Incompatible, Node, check_readable
 from tauraft.fsm.packing import unpack_bytes
 
 
@@ -31,7 +31,9 @@ def renamed_table(
     before, after = _table_types(stored), _table_types(release)
     lacking = [_name_of(table) for table in tables if not table.is_declared and table.owner == name and table.rows]
     pairs = ((old, new) for old in lacking if old in before for new in after if new not in before)
-    return next(((old, new) for old, new in pairs if _fit(before[old], after[new])), None)
+    # The stored types may be the wider ones, because they keep each field that a release has had.
+    fitting = ((old, new) for old, new in pairs if _reads(after[new], before[old]) or _reads(before[old], after[new]))
+    return next(fitting, None)
 
 
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
@@ -67,11 +69,11 @@ def table_warnings(fsms: Iterable[FSM], tables: Iterable[Table[Any, Any]]) -> It
             )
 
 
-def _fit(stored: tuple[Node, Node], new: tuple[Node, Node]) -> bool:
-    """Return whether one table may have both these types of its keys and rows, in different releases."""
+def _reads(reader: tuple[Node, Node], writer: tuple[Node, Node]) -> bool:
+    """Return whether a table with the key and row types ``reader`` can read every row of one with ``writer``."""
     try:
-        for one, other in zip(stored, new, strict=True):
-            merge(one, other, "")
+        for written, read in zip(writer, reader, strict=True):
+            check_readable(written, read, "")
     except Incompatible:
         return False
     return True
