@@ -179,6 +179,20 @@ def pass_overdue_items(story: Story) -> None:
     assert not story.machine.system.waiting_commands and _ask(story, session, queues.ReadStats(queue)).ready == 1
 
 
+def pass_overdue_delays(story: Story) -> None:
+    """Take ready items at once while delays are overdue. Only a try that then finds no item waits for the timers."""
+    session, queue = story.open(), "retries"
+    story.send(session, queues.Enqueue("first", b"", ttl=5.0, more=(b"",) * 19))
+    story.send(session, queues.Enqueue(queue, b"", "delayed", delay=10.0), queues.Enqueue(queue, b"", more=(b"",)))
+    story.stop(100)
+    story.more_timers = ONE_TIMER
+    assert story.send(session, queues.TakeItems(queue))[0].id != "delayed"
+    assert story.send(session, queues.Pop(queue)).id != "delayed"
+    assert story.send(session, queues.TakeItems(queue)) is None and story.machine.system.waiting_commands
+    _finish_passes(story)
+    assert _fsm(story, queues.QUEUES).items[queue, "delayed"].state == "claimed"
+
+
 def pass_overdue_results_and_limits(story: Story) -> None:
     """Use a ``once``, a window and a rate limit after a stop, while their timers have yet to fire."""
     session, names = story.open(), [f"overdue/{number}" for number in range(6)]
@@ -674,9 +688,9 @@ CHANGED = (
 REPEATED = (level_5_scenes.keep_a_ttl, level_5_scenes.limit_a_function, level_5_scenes.accept_a_late_result)
 WITHOUT_PLUGINS = (
     move_the_other_timers, share_an_old_semaphore, follow_new_zone_rules, pass_overdue_keys, pass_overdue_items,
-    pass_overdue_results_and_limits, increment, put_items_at_a_date, cancel_items, resize_semaphores,
-    finish_without_a_result, *CHANGED, fire_in_a_burst, retry_after_a_stop, expire_a_one_off_schedule,
-    hold_off_after_a_heal, announce_releases, *REPEATED, run_the_usual_entries,
+    pass_overdue_delays, pass_overdue_results_and_limits, increment, put_items_at_a_date, cancel_items,
+    resize_semaphores, finish_without_a_result, *CHANGED, fire_in_a_burst, retry_after_a_stop,
+    expire_a_one_off_schedule, hold_off_after_a_heal, announce_releases, *REPEATED, run_the_usual_entries,
 )  # fmt: skip
 # These run at the end of level 7, so that the log also has the behaviour that level 8 changes.
 PREPARATIONS = (*CHANGED, leave_data_behind, be_busy_at_the_rise)
