@@ -111,12 +111,18 @@ def _as_text() -> Mapping[str, tuple[type, Callable[[str], Any]]]:
 
 
 def pack_rows(rows: Sequence[Sequence[Any]], *, keeps_naive: bool = False) -> bytes:
-    packed: bytes = msgpack.packb([[to_wire(cell, keeps_naive) for cell in row] for row in rows])
+    # Most cells need no conversion, and a call for each would take most of the time.
+    packed: bytes = msgpack.packb(
+        [[cell if type(cell) in _PLAIN else to_wire(cell, keeps_naive) for cell in row] for row in rows]
+    )
     return packed
 
 
 def unpack_rows(data: bytes) -> list[tuple[Any, ...]]:
-    return [tuple([from_wire(cell) for cell in row]) for row in msgpack.unpackb(data, strict_map_key=False)]
+    rows = msgpack.unpackb(data, strict_map_key=False)
+    if set(map(type, chain.from_iterable(rows))).isdisjoint((list, dict)):
+        return list(map(tuple, rows))
+    return [tuple([from_wire(cell) for cell in row]) for row in rows]
 
 
 def without_naive_times(data: bytes) -> bytes:
