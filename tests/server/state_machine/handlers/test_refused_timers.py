@@ -8,6 +8,7 @@ import trio
 from tauraft.commands import Put
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context, applies
+from tauraft.server.state_machine import levels
 from tauraft.testing import check_fsm
 from tests.primitives.harness import Harness
 
@@ -33,7 +34,7 @@ class Fees(FSM, name="acme.fees"):
         pass
 
 
-def refusals_of(fire, command=None):
+def refusals_of(fire, command=None, **options):
     """Return what is reported of a timer with ``command``, or else of one whose handler calls ``fire``."""
 
     class Alarm(FSM, name="acme.alarm"):
@@ -45,7 +46,7 @@ def refusals_of(fire, command=None):
         def ring(self, context: Context) -> None:
             fire()
 
-    replica, reported = Harness(Alarm), []
+    replica, reported = Harness(Alarm, **options), []
     replica.machine.diagnostics.on_refused_timer = reported.append
     assert replica.open().run(Alarm.begin()).value is None
     replica.advance(1)
@@ -79,8 +80,14 @@ def test_the_report_does_not_create_the_error_again():
     assert len(created) == 1
 
 
-def test_a_timer_with_the_command_of_an_inactive_plugin_is_reported():
-    assert refusals_of(None, Put("k", b"")) == [(f"{Put.fsm}/{Put.tag}", "invalid-command")]
+def test_a_timer_with_the_command_of_an_inactive_plugin_is_refused_below_level_8():
+    reported = refusals_of(None, Put("k", b""), level=levels.LOGS_EFFECTS - 1)
+    assert reported == [(f"{Put.fsm}/{Put.tag}", "invalid-command")]
+
+
+def test_a_timer_with_the_command_of_an_inactive_plugin_is_reported_as_kept(caplog):
+    assert refusals_of(None, Put("k", b"")) == []
+    assert f"the timer 'k' with the command {Put.fsm}/{Put.tag} needs another plugin" in caplog.text
 
 
 def test_a_crash_is_not_also_reported_as_a_refusal():
