@@ -19,27 +19,16 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import MISSING
 from functools import cache
-from operator import attrgetter
 from reprlib import recursive_repr
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, dataclass_transform
 
 if TYPE_CHECKING:
-    from dataclasses import dataclass as dataclass, replace as replace
+    from dataclasses import dataclass as dataclass
 else:
 
     def dataclass(cls=None, /, **options):
         return _record if cls is None and options == _USUAL else dataclasses.dataclass(cls, **options)
-
-    def replace(row, /, **changes):
-        """Return a changed copy like ``dataclasses.replace``, in half the time, because only changed fields are visited."""
-        read, places = _layout(type(row))
-        if read is None:
-            return dataclasses.replace(row, **changes)
-        values = [*read(row)]
-        for name, value in changes.items():
-            values[places[name]] = value
-        return type(row)(*values)
 
 
 @dataclass_transform(frozen_default=True)
@@ -59,14 +48,6 @@ def loads_old_pickles[T](cls: type[T]) -> type[T]:
     """
     cls.__setstate__ = _set_state  # type: ignore[attr-defined]
     return cls
-
-
-@cache
-def _layout(cls: Any) -> tuple[attrgetter[Any] | None, dict[str, int]]:
-    """Return a reader of all fields, or None if they are not just the positional arguments, and the place of each."""
-    names = tuple([field.name for field in dataclasses.fields(cls)])
-    is_positional = len(names) > 1 and getattr(cls, "__match_args__", None) == names
-    return attrgetter(*names) if is_positional else None, {name: place for place, name in enumerate(names)}
 
 
 _USUAL = {"frozen": True, "slots": True}

@@ -148,16 +148,6 @@ def test_records_print_compare_and_hash_like_standard_dataclasses(ours, theirs):
         assert {some[0]: 1}[copy.copy(some[0])] == 1
 
 
-@pytest.mark.parametrize(("ours", "theirs"), PAIRS)
-def test_replace_gives_the_same_copy_as_the_standard_function(ours, theirs):
-    for kind in (ours, theirs):
-        first, last = (kind(*ARGUMENTS[kind.__name__][place]) for place in (0, -1))
-        for name in [one.name for one in dataclasses.fields(kind)]:
-            changes = {name: getattr(last, name)}
-            copies = records.replace(first, **changes), dataclasses.replace(first, **changes)
-            assert len({(type(one), repr(dataclasses.astuple(one))) for one in copies}) == 1
-
-
 def test_a_frozen_record_refuses_assignment_and_deletion():
     made = Row("a", 1)
     with pytest.raises(dataclasses.FrozenInstanceError, match="cannot assign to field 'name'"):

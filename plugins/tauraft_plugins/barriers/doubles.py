@@ -17,6 +17,7 @@ The barrier is deleted when it has no parties.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import islice
 from typing import ClassVar
 
@@ -24,7 +25,7 @@ from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import WouldWait
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_plugins.barriers.waiting import broken
 from tauraft_primitives.barriers.messages import (

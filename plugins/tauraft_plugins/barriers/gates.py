@@ -7,12 +7,12 @@ that opened it exits.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import WouldWait
 from tauraft.fsm.wording import worded
-from tauraft.records import replace
 from tauraft_plugins.barriers.waiting import Waiter
 from tauraft_primitives.barriers.messages import GATES, AskGate, CloseGate, GateInfo, OpenGate, PassGate
 

@@ -7,13 +7,13 @@ it is reset. A latch with no countdowns and no waiters is deleted.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import WouldWait
 from tauraft.fsm.wording import worded
-from tauraft.records import replace
 from tauraft_plugins.barriers.waiting import Waiter, broken
 from tauraft_primitives.barriers.messages import (
     LATCHES,

@@ -14,13 +14,14 @@ leadership can change. Only a transfer, or an operator's ``EndDelay``, skips the
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.errors import NoCandidate, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner, instant
 from tauraft_primitives.elections.messages import (
     ELECTIONS,

@@ -7,13 +7,13 @@ members of an ended session are removed together, in batches if there are many.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.errors import MemberExists, NotHolder
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
-from tauraft.records import replace
 from tauraft_primitives.groups.messages import (
     GROUPS,
     MAX_LISTED,

@@ -22,6 +22,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from itertools import islice
 from typing import Any, ClassVar
 
@@ -30,7 +31,7 @@ from tauraft.fsm import FSM, Command, Context, QueryContext, Table, Ticket, answ
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
 from tauraft.limits import PAGE_BYTES
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Page
 from tauraft_primitives.kv.messages import (
     KV,

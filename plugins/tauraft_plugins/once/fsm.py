@@ -11,13 +11,14 @@ Work whose result could not be stored is done all the same. Its callers get an e
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, ClassVar, Literal
 
 from tauraft.errors import NotHolder, Refused
 from tauraft.fsm import FSM, Command, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait, portion
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner, instant
 from tauraft_primitives.once.messages import (
     ONCE,

@@ -14,13 +14,14 @@ Each command takes O(log n) time, except that joining and leaving visit every pa
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar, Final
 
 from tauraft.errors import Mismatch, NotHolder
 from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens, WouldWait
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.partitions.messages import (
     PARTITIONS,

@@ -38,6 +38,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice, takewhile
@@ -61,7 +62,6 @@ from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
 from tauraft.limits import PAGE_BYTES
-from tauraft.records import replace
 from tauraft.types import Sample
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (

@@ -14,6 +14,7 @@ kept, because the change would otherwise be lost.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from itertools import islice
 from typing import Any, ClassVar
 
@@ -22,7 +23,7 @@ from tauraft.fsm import FSM, Command, Context, QueryContext, Table, Ticket, answ
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import WouldWait
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.rates.messages import RATES, AskRate, RateInfo, Retune, TakeTokens, TokensDue, TryTokens
 

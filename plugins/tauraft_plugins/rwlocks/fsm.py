@@ -15,6 +15,7 @@ Two kinds of request are refused, because the party would wait for itself:
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import ClassVar, Literal
 
 from tauraft.errors import Deadlock, NotHolder, UpgradeRefused
@@ -22,7 +23,7 @@ from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
 from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.fsm.turns import GivenInTurn
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.rwlocks.messages import (
     RWLOCKS,

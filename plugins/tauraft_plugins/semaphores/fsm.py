@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from itertools import islice
 from typing import ClassVar
 
@@ -26,7 +27,7 @@ from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.fsm.turns import GivenInTurn
 from tauraft.fsm.wording import worded
-from tauraft.records import dataclass, replace
+from tauraft.records import dataclass
 from tauraft.types import Owner
 from tauraft_primitives.semaphores.messages import (
     SEMAPHORES,

@@ -9,12 +9,12 @@ a process's functions, so that it finds its next tick without looking at the tic
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
 from itertools import chain
 from typing import Any
 
 from tauraft.fsm import Context, Ticket
-from tauraft.records import replace
 from tauraft_plugins.cron.machine.graces import MAX_STALE
 from tauraft_plugins.cron.machine.overlaps import Overlaps
 from tauraft_plugins.cron.machine.shared_names import among, first_parts_of, keys_of, shared_names

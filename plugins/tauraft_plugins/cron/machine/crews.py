@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from tauraft.fsm import Context, Ticket
-from tauraft.records import replace
 from tauraft.types import Owner
 from tauraft_plugins.cron.machine.tables import (
     CHECKS_GRACE,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any, Final, Literal
 
 from tauraft.fsm import Command, Context
-from tauraft.records import replace
 from tauraft_plugins.cron.machine.assignment import Assignment
 from tauraft_plugins.cron.machine.due import grace_us
 from tauraft_plugins.cron.machine.outcomes import CANCELLED, how_it_failed

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from tauraft.fsm import Context
-from tauraft.records import replace
 from tauraft_plugins.cron.machine.due import grace_us, jitter_us
 from tauraft_plugins.cron.machine.outcomes import Outcomes
 from tauraft_plugins.cron.machine.tables import CHECKS_GRACE, Grace, JobRow, Key, function_of, wall_of

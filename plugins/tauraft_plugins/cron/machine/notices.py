@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import Context, Ticket, answers, applies, withdraws
-from tauraft.records import replace
 from tauraft_plugins.cron.machine.crews import Crews
 from tauraft_plugins.cron.machine.shared_names import first_parts_of, shared_names
 from tauraft_plugins.cron.machine.tables import DOUBTS_LISTENERS, MAX_LOSSES, Notice, has_rows, session_of

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from itertools import islice
 from typing import Final
 
 from tauraft.fsm import Context
-from tauraft.records import replace
 from tauraft_plugins.cron.machine.notices import Notices
 from tauraft_plugins.cron.machine.tables import (
     END,

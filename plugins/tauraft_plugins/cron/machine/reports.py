@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import datetime
 from functools import cache
 from heapq import merge
@@ -12,7 +13,6 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from tauraft.fsm import QueryContext, Table, answers
-from tauraft.records import replace
 from tauraft.types import Sample
 from tauraft_plugins.cron.machine.assignment import Assignment
 from tauraft_plugins.cron.machine.due import next_undecided

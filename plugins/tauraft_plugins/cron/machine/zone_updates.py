@@ -7,12 +7,12 @@ keeps its edition until its turn. The first walk also collects the zones of the 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import Context, answers, applies
-from tauraft.records import replace
 from tauraft_plugins.cron.machine.calendar import zone_of
 from tauraft_plugins.cron.machine.due import carried_over, next_undecided
 from tauraft_plugins.cron.machine.firing import Firing
