@@ -1,14 +1,15 @@
 """Describes an encoded row by its difference from the previous one, so that a counter in a large row stays cheap.
 
 A patch is the list ``[checksum, *parts]``. Each part is either new bytes, or the ``[start, end]`` of a slice of the old
-row. The checksum is the CRC-32 of the result.
+row. The checksum is the CRC-32C of the result.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any, Final
-from zlib import crc32
+
+from crc32c import crc32c
 
 LARGE_BYTES: Final = 1_024  # a smaller row is stored whole
 ANCHOR_BYTES: Final = 64
@@ -19,14 +20,14 @@ def patch_or_whole(old: bytes, new: bytes) -> list[Any] | bytes:
     """Return a patch that turns ``old`` into ``new``, or ``new`` itself if a patch would not save half of it."""
     parts = list(_parts(old, 0, len(old), new, MAX_DEPTH))
     added_bytes = sum(len(part) for part in parts if isinstance(part, bytes))
-    return [crc32(new), *parts] if 2 * added_bytes < len(new) else new
+    return [_checksum(new), *parts] if 2 * added_bytes < len(new) else new
 
 
 def patched(old: bytes, patch: list[Any]) -> bytes | None:
     """Return the result of a patch, or None if the patch was made for another row."""
     checksum, *parts = patch
     new = b"".join([part if isinstance(part, bytes) else old[part[0] : part[1]] for part in parts])
-    return new if crc32(new) == checksum else None
+    return new if _checksum(new) == checksum else None
 
 
 def share_fields(old: Any, new: Any) -> None:
@@ -35,6 +36,12 @@ def share_fields(old: Any, new: Any) -> None:
         value, earlier = getattr(new, name, None), getattr(old, name, None)
         if type(value) in (bytes, str) and type(earlier) is type(value) and earlier == value:
             object.__setattr__(new, name, earlier)
+
+
+def _checksum(row: bytes) -> int:
+    # This takes microseconds. Releasing the GIL would make the engine wait much longer for the history's thread.
+    checksum: int = crc32c(row, gil_release_mode=0)
+    return checksum
 
 
 def _parts(old: bytes, start: int, end: int, new: bytes, depth: int) -> Iterator[bytes | tuple[int, int]]:
