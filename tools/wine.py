@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-PYTHON_VERSION = "3.15"
+PYTHON_VERSION = "3.14"  # conda-forge has no later build for Windows
 TEST_PACKAGES = ("freezegun", "hypothesis", "psutil", "pytest", "pytest-timeout")
 
 
