@@ -6,6 +6,8 @@ default, both accept any server. ``known_hosts`` finds the keys that a server ma
 
 from __future__ import annotations
 
+import inspect
+import os
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -40,10 +42,26 @@ def options_for(url: str, settings: Mapping[str, Any]) -> dict[str, Any]:
     if not issubclass(backend, SFTPFileSystem):
         return {}  # the application has registered its own backend, whose options are unknown
     place = {"port": SSH_PORT, **settings, **fsspec.utils.infer_storage_options(url)}
-    return {"transport_factory": _checking_transport(place["host"], int(place["port"]), settings)}
+    host, port = place["host"], int(place["port"])
+    known = keys_of(host, port, read_known_hosts())
+    options: dict[str, Any] = {"transport_factory": _checking_transport(host, port, known, settings)}
+    if "known_hosts" in inspect.signature(SFTPFileSystem.__init__).parameters and "known_hosts" not in settings:
+        import paramiko
+
+        # This fsspec would check the key again with paramiko's parser, which raises on a line with `@revoked` or
+        # `@cert-authority`, and ignores patterns.
+        options["known_hosts"] = os.devnull
+        if not _is_left_to_policy(known, settings):
+            options["host_key_policy"] = paramiko.AutoAddPolicy()  # it only sees keys that the transport has accepted
+    return options
 
 
-def _checking_transport(host: str, port: int, settings: Mapping[str, Any]) -> type:
+def _is_left_to_policy(known: KnownKeys, settings: Mapping[str, Any]) -> bool:
+    """Return whether the user's own policy decides, as ssh's StrictHostKeyChecking does for an unknown server."""
+    return not known.listed and settings.get("host_key_policy") is not None
+
+
+def _checking_transport(host: str, port: int, known: KnownKeys, settings: Mapping[str, Any]) -> type:
     """Return a paramiko transport that refuses the wrong server at the end of the key exchange, before the login.
 
     fsspec's ``host_key_policy`` could not do this. Older versions lack it, and it is called too late to ask a server
@@ -51,10 +69,7 @@ def _checking_transport(host: str, port: int, settings: Mapping[str, Any]) -> ty
     """
     import paramiko
 
-    known = keys_of(host, port, read_known_hosts())
     kinds = {key.kind for key in known.listed - known.revoked}
-    # A user's own policy decides about unknown servers, like ssh's StrictHostKeyChecking.
-    is_left_to_policy = not known.listed and settings.get("host_key_policy") is not None
 
     class CheckingTransport(settings.get("transport_factory") or paramiko.Transport):  # type: ignore[misc]
         def start_client(self, *arguments: Any, **options: Any) -> None:
@@ -64,7 +79,7 @@ def _checking_transport(host: str, port: int, settings: Mapping[str, Any]) -> ty
                 super().start_client(*arguments, **options)
                 shown = self.get_remote_server_key()
                 key = HostKey(shown.get_name(), shown.get_base64())
-                if key in known.revoked or not (key in known.listed or is_left_to_policy):
+                if key in known.revoked or not (key in known.listed or _is_left_to_policy(known, settings)):
                     raise StoreRefused(_refusal(host, port, key, known))
             except BaseException:
                 self.close()

@@ -248,6 +248,16 @@ def test_an_sftp_server_is_asked_for_the_key_that_a_hashed_line_lists(store, sft
         assert not store.error_of(source)
 
 
+def test_an_sftp_server_is_accepted_by_a_pattern_beside_lines_with_markers(store, sftp_sources):
+    store.run("ssh-keygen -q -t ed25519 -N '' -f ~/other")
+    ours, other = ((store.directory / f"{name}.pub").read_text().strip() for name in ("ssh-ed25519", "other"))
+    store.known_hosts.write_text(
+        f"@revoked * {other}\n@cert-authority *.test {other}\n[127.0.0.*]:{store.port} {ours}\n"
+    )
+    for source in sftp_sources:
+        assert not store.error_of(source)
+
+
 def test_a_finished_sftp_backup_is_private(store, sftp_sources):
     for source in sftp_sources:
         assert not store.error_of(source)
