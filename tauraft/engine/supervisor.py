@@ -54,6 +54,7 @@ GUARD_CODE: Final = 0  # an application that reaps the guard may interpret other
 CHECK_GUARD_S: Final = 1.0
 READY_CHECKS: Final = 30  # a guard that is not ready after this many checks has deadlocked
 READ_BYTES: Final = 1 << 16
+MFD_CLOEXEC: Final = 1
 
 _forking = threading.Lock()  # keeps one run's guard from inheriting the socket of another run that is just starting
 
@@ -418,8 +419,11 @@ def _pipe_with(content: bytes) -> int:
 
 
 def _unnamed_file() -> IO[bytes]:
-    with suppress(AttributeError, OSError):  # a file in memory also works if the file system is read-only
-        return open(os.memfd_create("job"), "w+b")
+    # A file in memory also works if the file system is read-only. Pythons that were built for an old C library, as
+    # conda's are, have no `os.memfd_create`.
+    with suppress(AttributeError, ImportError, OSError):
+        if sys.platform == "linux" and (descriptor := system.c_library().memfd_create(b"job", MFD_CLOEXEC)) >= 0:
+            return open(descriptor, "w+b")
     import tempfile
 
     return tempfile.TemporaryFile()
