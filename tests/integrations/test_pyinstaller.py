@@ -71,6 +71,7 @@ print(tauraft.__version__, count)
 
 
 @pytest.mark.soak
+@pytest.mark.libpython
 @pytest.mark.timeout(1800)
 def test_a_frozen_program_runs_with_its_plugins_and_says_what_it_cannot_do(tmp_path: Path) -> None:
     files = {
