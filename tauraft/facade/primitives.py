@@ -144,7 +144,7 @@ class AsyncPrimitives(AsyncWith):
         self._outlives_block = False
         # Set by ``_share_start``. It has the call of ``start`` that is under way, by process id, so a fork inherits none.
         self._starters: dict[int, object] | None = None
-        self._shared_in: int | None = None  # the id of the process that has called ``_share_start``
+        self._is_needed_after_block: Callable[[], bool] = lambda: False  # replaced by ``_share_start``
         if not job_process.is_spawned_job:
             self._caller = caller
         if on_session is not None:
@@ -203,13 +203,14 @@ class AsyncPrimitives(AsyncWith):
             if self._starters.get(os.getpid()) is mine:
                 del self._starters[os.getpid()]
 
-    def _share_start(self) -> None:
+    def _share_start(self, is_serving: Callable[[], bool]) -> None:
         """Let each further ``start`` wait for one that is under way, and do nothing if the object is running.
 
         This is for a process in which tauraft starts the object, because the application may do so too, at any time.
-        A ``with`` block leaves the object open in this process, because a close would end its cron jobs.
+        A ``with`` block leaves the object open while this process ``is_serving``, because a close would end its cron jobs.
         """
-        self._starters, self._shared_in = {}, os.getpid()
+        self._starters, process = {}, os.getpid()
+        self._is_needed_after_block = lambda: os.getpid() == process and is_serving()
 
     async def _start(self, wait_timeout: float | None) -> Self:
         if self._caller.is_forked:
@@ -306,7 +307,7 @@ class AsyncPrimitives(AsyncWith):
             is_told_to_end = guard is not None and guard.ended(error)
             if self._outlives_block:
                 self._started_at_first_use = self._caller
-            elif self._shared_in != os.getpid():
+            elif not self._is_needed_after_block():
                 await self.close()
         finally:
             if guard is not None:

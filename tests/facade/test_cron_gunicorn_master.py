@@ -84,6 +84,31 @@ def post_worker_init(worker):
         os.kill(os.getppid(), signal.SIGTERM)
     worker.run = use_and_stop
 """
+APPLICATION_WITH_LIFESPAN = """
+import contextlib, os, signal, threading, time, tauraft
+from starlette.applications import Starlette
+
+cluster, master = tauraft.Cluster("/raft/x", data_dir="data", expect=1), os.getpid()
+serving, stopping = threading.Event(), threading.Event()
+
+@cluster.cron("@every 1s", name="job")
+def job(tick):
+    if os.getpid() != master and serving.is_set() and not stopping.is_set():
+        os.kill(master, signal.SIGTERM)
+        stopping.wait()
+        time.sleep(1)
+        print("the job has finished", flush=True)
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    with cluster:
+        serving.set()
+        yield
+        stopping.set()
+
+cluster.start()
+application = Starlette(lifespan=lifespan)
+"""
 HOOKS_WITH_THREAD = """
 import threading
 
@@ -140,6 +165,11 @@ def test_a_with_block_leaves_the_object_open_in_a_worker_but_not_in_its_child(tm
     ended = serve(tmp_path, APPLICATION, HOOKS_WITH_BLOCK, "-m gunicorn --preload")
     assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended
     assert "a child has closed it" in ended.stdout and "the worker has closed it" not in ended.stdout, ended
+
+
+def test_a_with_block_in_the_lifespan_of_a_uvicorn_worker_waits_for_the_running_job(tmp_path: Path) -> None:
+    ended = serve(tmp_path, APPLICATION_WITH_LIFESPAN, "", "-m gunicorn --preload -k uvicorn.workers.UvicornWorker")
+    assert ended.returncode == 0 and "the job has finished" in ended.stdout, ended
 
 
 def test_a_hook_can_start_the_object_in_a_thread(tmp_path: Path) -> None:

@@ -66,7 +66,16 @@ def _after_fork() -> None:
             settings = frame.f_locals["self"].cfg
             settings.set("post_worker_init", _followed_by_start(settings.post_worker_init))
             for cluster in _left_open():
-                cluster._share_start()
+                cluster._share_start(_is_serving)
+
+
+def _is_serving() -> bool:
+    """Return ``False`` once uvicorn has been told to stop and has answered its last request.
+
+    It then ends the lifespan and kills the worker with the signal, so no exit handler could wait for the running jobs.
+    """
+    server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    return type(server).__module__ != "uvicorn.server" or not server.should_exit or bool(server.server_state.tasks)
 
 
 def _left_open() -> list[Any]:
