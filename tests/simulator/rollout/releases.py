@@ -72,6 +72,8 @@ EDITS = {
     ],
     "note": [("    # fields", "    note: str = ''")],
     "weight": [("    # fields", "    weight: int = 0")],
+    "tip or label": [("    # fields", "    extra: int | str = 0")],
+    "tip and note": [("    # fields", "    extra: int = 0\n    note: str = ''")],
     "other default": [("price: int = 100", "price: int = 200")],
     "new name": [("orders: Table", "sales: Table"), ("self.orders[name] =", "self.sales[name] =")],
     "unrelated table": [("orders: Table[str, Order]", "coupons: Table[str, str | None]")],

@@ -107,7 +107,9 @@ async def test_a_leader_that_refuses_an_edit_stores_nothing_of_it(world):
 
 
 @pytest.mark.simulation(seed=0, replicas=1)
-@pytest.mark.parametrize(("before", "after"), [((), ("note",)), (("note",), ())])
+@pytest.mark.parametrize(
+    ("before", "after"), [((), ("note",)), (("note",), ()), (("tip or label",), ("tip and note",))]
+)
 async def test_a_renamed_table_is_refused_if_its_rows_gain_or_lack_a_field(world, before, after):
     (node,) = await start(world, *before)
     async with world.client() as client:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.declarations.compatibility import Incompatible, Node, check_readable
+from tauraft.fsm.declarations.compatibility import Incompatible, Node, check_readable, merge
 from tauraft.fsm.packing import unpack_bytes
 
 
@@ -31,9 +31,7 @@ def renamed_table(
     before, after = _table_types(stored), _table_types(release)
     lacking = [_name_of(table) for table in tables if not table.is_declared and table.owner == name and table.rows]
     pairs = ((old, new) for old in lacking if old in before for new in after if new not in before)
-    # The stored types may be the wider ones, because they keep each field that a release has had.
-    fitting = ((old, new) for old, new in pairs if _reads(after[new], before[old]) or _reads(before[old], after[new]))
-    return next(fitting, None)
+    return next(((old, new) for old, new in pairs if _fit(before[old], after[new])), None)
 
 
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
@@ -67,6 +65,22 @@ def table_warnings(fsms: Iterable[FSM], tables: Iterable[Table[Any, Any]]) -> It
                 f"row{'s' * (count != 1)} unread. If the table is new, deploy its code here. If it was removed for good, "
                 f"delete the rows with drops=({name!r},) in a new version {versions[table.owner] + 1} of the plugin"
             )
+
+
+def _fit(stored: tuple[Node, Node], new: tuple[Node, Node]) -> bool:
+    """Return whether the key and row types ``new`` look like an edit of ``stored``.
+
+    The stored types may be the wider ones, because they keep each field that a release has had. A record can be both
+    wider and narrower. A merge proves nothing about other types, because any type merges with a union.
+    """
+    (stored_key, stored_row), (key, row) = stored, new
+    if stored_row[0] == row[0] == "record":
+        try:
+            row = merge(stored_row, row, "")
+        except Incompatible:
+            return False
+        stored, new = (stored_key, row), (key, row)
+    return _reads(new, stored) or _reads(stored, new)
 
 
 def _reads(reader: tuple[Node, Node], writer: tuple[Node, Node]) -> bool:
