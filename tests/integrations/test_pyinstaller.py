@@ -92,10 +92,12 @@ def test_a_frozen_program_runs_with_its_plugins_and_says_what_it_cannot_do(tmp_p
         return done.stdout
 
     path = os.pathsep.join(filter(None, [str(tmp_path / "installed"), os.environ.get("PYINSTALLER_PACKAGES")]))
-    run(sys.executable, "-m", "PyInstaller", "app.py", PYTHONPATH=path)
+    # Without the library path, PyInstaller bundles the system's OpenSSL instead of the one that conda's Python needs.
+    building = {"PYTHONPATH": path, "LD_LIBRARY_PATH": str(Path(sys.base_prefix, "lib"))}
+    run(sys.executable, "-m", "PyInstaller", "app.py", **building)
     assert run("dist/app/app") == f"{tauraft.__version__} 1\n"
     assert "is restored" in run("dist/app/app", "--data-dir", "restored", "restore", "app.tar")
-    run(sys.executable, "-m", "PyInstaller", "--onefile", "--distpath", "single", "app.py", PYTHONPATH=path)
+    run(sys.executable, "-m", "PyInstaller", "--onefile", "--distpath", "single", "app.py", **building)
     assert run("single/app") == f"{tauraft.__version__} 2\n"
 
 
