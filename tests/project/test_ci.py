@@ -90,9 +90,16 @@ def selections(tree: Path, *command: str) -> list[str]:
 def test_each_combination_of_markers_is_run_once_and_in_its_own_tier(tree: Path) -> None:
     quick, ci, soak = (selections(tree, *command.split()) for command in ("make test", ".ci/run", "make soak"))
     for markers in (markers for size in range(len(MARKERS) + 1) for markers in combinations(MARKERS, size)):
-        values = {name: name in markers for name in MARKERS}
+        values = {name: name in markers for name in (*MARKERS, "libpython")}
         runs = [sum(eval(expression, {}, values) for expression in tier) for tier in (quick, ci, soak)]
         assert runs == ([0, 0, 1] if "soak" in markers else [0, 1, 0] if "slow" in markers else [1, 1, 0]), markers
+
+
+def test_a_soak_test_that_needs_libpython_is_run_only_on_the_oldest_python(tree: Path) -> None:
+    values = dict.fromkeys((*MARKERS, "libp2p", "uwsgi"), False) | {"soak": True, "libpython": True}
+    runs = [line for line in run(tree, "make", "soak")[1] if "pytest" in line and " -m " in line]
+    (selecting,) = (line for line in runs if eval(re.sub(r".* -m | -n \d+$", "", line), {}, values))
+    assert "oldest-soak.xml" in selecting
 
 
 def test_every_test_function_is_in_a_file_that_pytest_collects(pytestconfig: pytest.Config) -> None:
