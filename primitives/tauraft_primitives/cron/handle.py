@@ -20,6 +20,7 @@ from tauraft.handle import (
 from tauraft_primitives.cron.attempt import AsyncTick
 from tauraft_primitives.cron.messages import (
     MAX_FOUND,
+    MAX_HISTORY,
     MAX_PAGE,
     Cancel,
     Delete,
@@ -226,7 +227,7 @@ class AsyncSchedules:
         The cluster keeps the records of up to 1,000 runs for each job, and 50,000 for all jobs together. It keeps
         fewer when the state is close to its quota.
         """
-        check_count(n, "n", 1_000_000)
+        check_count(n, "n", MAX_HISTORY)
         found: list[TickRow] = []
         before: int | None = None
         while True:
