@@ -190,6 +190,10 @@ def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_pat
     assert [Path(origin).resolve() for origin in origins.splitlines()] == expected
 
 
+def test_a_guards_run_does_not_clean_up_the_temporary_directories_of_other_runs(tmp_path: Path) -> None:
+    assert not tmp_path.is_relative_to(environment_for(ROOT)["PYTEST_DEBUG_TEMPROOT"])
+
+
 @pytest.mark.slow
 @pytest.mark.guard
 @pytest.mark.timeout(600)
