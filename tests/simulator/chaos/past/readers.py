@@ -10,6 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from random import Random
 from traceback import format_exception_only
 from typing import Any, Final, TypeAlias
@@ -67,18 +68,30 @@ class Readers:
             await trio.sleep(0.2)
 
     async def judge(self, random: Random) -> None:
-        """Check each member of a calm cluster, which nobody writes to."""
+        """Check each member of a calm cluster, which nobody writes to.
+
+        All programs connect before the first one asks. Opening a session is a write, so it can make retention drop a file.
+        """
         horizons: dict[str, int] = {}
+        members: list[_Member] = []
 
-        async def judge_member(cluster: AsyncClient) -> None:
-            try:
-                horizons[node.peer_id] = await self._judge_member(_Member(cluster, node, self._record), random)
-            except TauraftError as error:
-                text = " ".join(format_exception_only(error))
-                raise NeedlessLoss(f"{node.peer_id} of a calm cluster has refused a query: {text}") from error
+        async def connect_next() -> None:
+            node = self._world.nodes[len(members)]
+            await self._run_program(node, random, partial(stay_connected, node))
 
-        for node in self._world.nodes:
-            await self._run_program(node, random, judge_member)
+        async def stay_connected(node: SimulatedNode, cluster: AsyncClient) -> None:
+            members.append(_Member(cluster, node, self._record))
+            await (connect_next() if len(members) < len(self._world.nodes) else judge_members())
+
+        async def judge_members() -> None:
+            for member in members:
+                try:
+                    horizons[member.name] = await self._judge_member(member, random)
+                except TauraftError as error:
+                    text = " ".join(format_exception_only(error))
+                    raise NeedlessLoss(f"{member.name} of a calm cluster has refused a query: {text}") from error
+
+        await connect_next()
         if len(horizons) < len(self._world.nodes) or len(set(horizons.values())) > 1:
             raise WrongAnswer(f"all members of a calm cluster must report one horizon, got {horizons}")
         self.reached["calm cluster judged"] += 1
