@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, is_dataclass
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
@@ -43,14 +43,16 @@ def running(plugin, *values, also=()):
     return replica
 
 
-def restarted(replica, plugin):
-    """Load the replica's snapshot with another package, and return the stored value."""
-    view = replica.machine.freeze()
-    rows = [row for rows in view.slices(100) for row in rows]
-    view.close()
-    machine = Machine(Registry([plugin.Things]))
-    machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, iter(rows))
-    return machine.runner.answer(plugin.Get())
+def restarted(replica, *plugins):
+    """Restart the replica from a snapshot with each package in turn, and return the value that the last one reads."""
+    machine = replica.machine
+    for plugin in plugins:
+        view = machine.freeze()
+        rows = [row for rows in view.slices(100) for row in rows]
+        view.close()
+        machine = Machine(Registry([plugin.Things]))
+        machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, iter(rows))
+    return machine.runner.answer(plugins[-1].Get())
 
 
 def account(*names, quota=10):
@@ -104,6 +106,13 @@ def test_an_added_field_is_remembered_and_the_package_without_it_still_runs():
     assert restarted(replica, plugin_of(second)) == second("ada", 10)
     with pytest.raises(PluginMissing, match="was 10 and is now 99"):
         restarted(replica, plugin_of(third))
+
+
+def test_a_package_that_lacks_the_last_field_keeps_its_value():
+    whole, lacking = account("quota"), account()
+    replica = running(plugin_of(whole), whole("ada", 99))
+    assert restarted(replica, plugin_of(lacking)) == lacking("ada")
+    assert restarted(replica, plugin_of(lacking), plugin_of(whole)) == whole("ada", 99)
 
 
 def test_a_member_with_an_incompatible_package_cannot_stop_the_others():
@@ -267,14 +276,19 @@ def build(node):
 
 
 def means_the_same(old, new):
-    """Compare by the names that the plugin's code uses. A field that only one side has must be at its default."""
+    """Compare by the names that the plugin's code uses. A field that only ``new`` has must be at its default.
+
+    As after a rollback, ``new`` may lack the last fields of ``old``, if they have defaults (SAFETY 115).
+    """
     if isinstance(old, Enum):
         return isinstance(new, Enum) and old.name == new.name
     if is_dataclass(old):
         if not is_dataclass(new) or type(old).__name__ != type(new).__name__:
             return False
         shared = vars(old).keys() & vars(new).keys()
-        others = [getattr(one, f.name) == f.default for one in (old, new) for f in fields(one) if f.name not in shared]
+        added = [getattr(new, f.name) == f.default for f in fields(new) if f.name not in shared]
+        lacking = [f.default is not MISSING for f in fields(old)[len(fields(new)) :]]
+        others = [*added, *lacking, *(f.name in shared for f in fields(old)[: len(fields(new))])]
         return all(others) and all(means_the_same(getattr(old, name), getattr(new, name)) for name in shared)
     if isinstance(old, Mapping):
         return isinstance(new, Mapping) and means_the_same(tuple(old.items()), tuple(new.items()))
@@ -294,6 +308,7 @@ def outcomes_of_a_change(seed):
     replica = running(old, value, also=[upgraded])
     try:
         assert means_the_same(value, restarted(replica, new)), f"seed {seed}"
+        assert restarted(replica, new, old) == value, f"seed {seed}"
         yield "package accepted"
     except PluginMissing:
         yield "package refused"
