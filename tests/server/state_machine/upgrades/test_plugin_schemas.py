@@ -6,7 +6,7 @@ from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
-from functools import reduce
+from functools import partial, reduce
 from operator import or_
 from random import Random
 
@@ -275,25 +275,27 @@ def build(node):
     )
 
 
-def means_the_same(old, new):
-    """Compare by the names that the plugin's code uses. A field that only ``new`` has must be at its default.
+def means_the_same(old, new, *, may_lack=False):
+    """Compare by the names that the plugin's code uses. A field that only one side has must be at its default.
 
-    As after a rollback, ``new`` may lack the last fields of ``old``, if they have defaults (SAFETY 115).
+    With ``may_lack``, ``new`` may lack the last fields of ``old`` if they have defaults, as after a rollback (SAFETY 115).
     """
+    compare = partial(means_the_same, may_lack=may_lack)
     if isinstance(old, Enum):
         return isinstance(new, Enum) and old.name == new.name
     if is_dataclass(old):
         if not is_dataclass(new) or type(old).__name__ != type(new).__name__:
             return False
         shared = vars(old).keys() & vars(new).keys()
-        added = [getattr(new, f.name) == f.default for f in fields(new) if f.name not in shared]
-        lacking = [f.default is not MISSING for f in fields(old)[len(fields(new)) :]]
-        others = [*added, *lacking, *(f.name in shared for f in fields(old)[: len(fields(new))])]
-        return all(others) and all(means_the_same(getattr(old, name), getattr(new, name)) for name in shared)
+        kept = {f.name for f in fields(old)[len(fields(new)) :] if may_lack and f.default is not MISSING}
+        others = [
+            getattr(one, f.name) == f.default for one in (old, new) for f in fields(one) if f.name not in shared | kept
+        ]
+        return all(others) and all(compare(getattr(old, name), getattr(new, name)) for name in shared)
     if isinstance(old, Mapping):
-        return isinstance(new, Mapping) and means_the_same(tuple(old.items()), tuple(new.items()))
+        return isinstance(new, Mapping) and compare(tuple(old.items()), tuple(new.items()))
     if isinstance(old, tuple):
-        return isinstance(new, tuple) and len(old) == len(new) and all(map(means_the_same, old, new))
+        return isinstance(new, tuple) and len(old) == len(new) and all(map(compare, old, new))
     return type(old) is type(new) and old == new
 
 
@@ -307,15 +309,16 @@ def outcomes_of_a_change(seed):
     upgraded = next_version(old, after)
     replica = running(old, value, also=[upgraded])
     try:
-        assert means_the_same(value, restarted(replica, new)), f"seed {seed}"
-        assert restarted(replica, new, old) == value, f"seed {seed}"
-        yield "package accepted"
+        assert means_the_same(value, restarted(replica, new), may_lack=True), f"seed {seed}"
     except PluginMissing:
         yield "package refused"
     except Refused as refusal:  # the change looks like a rollback, so only the read of such a row fails
         if refusal.code != UNREADABLE:
             raise
         yield "package refused"
+    else:
+        assert restarted(replica, new, old) == value, f"seed {seed}"
+        yield "package accepted"
     replica.system(Activate(NAME, 2, replica.registry.digest_of(NAME, 2)))
     assert means_the_same(value, replica.query(old.Get())), f"seed {seed}"
     yield "version accepted" if replica.machine.system.manifest[NAME].version == 2 else "version refused"
