@@ -88,7 +88,7 @@ async def test_a_renamed_table_is_refused_unless_a_release_has_had_both(world):
     *_, last = await start(world)
     async with world.client() as client:
         await client.submit(release().order("a"))
-    with pytest.raises(UpgradeFailed, match=r"the table orders of acme\.orders seems to have been renamed to sales"):
+    with pytest.raises(UpgradeFailed, match=r"the table orders of acme\.orders may have been renamed to sales"):
         await deploy(last, "new name")
     await deploy(last, "sales")
     await world.wait_until(lambda: world.leader is last)
@@ -108,22 +108,14 @@ async def test_a_leader_that_refuses_an_edit_stores_nothing_of_it(world):
 
 @pytest.mark.simulation(seed=0, replicas=1)
 @pytest.mark.parametrize(
-    ("before", "after"), [((), ("note",)), (("note",), ()), (("tip or label",), ("tip and note",))]
+    "edits", [("new name", "note"), ("new name", "other default"), ("new name", "other field"), ("unrelated table",)]
 )
-async def test_a_renamed_table_is_refused_if_its_rows_gain_or_lack_a_field(world, before, after):
-    (node,) = await start(world, *before)
-    async with world.client() as client:
-        await client.submit(release().order("a"))
-    with pytest.raises(UpgradeFailed, match="renamed to sales"):
-        await deploy(node, "new name", *after)
-
-
-@pytest.mark.simulation(seed=0, replicas=1)
-async def test_a_release_may_remove_a_table_and_add_one_of_an_unrelated_optional_type(world):
+async def test_a_renamed_table_is_refused_however_its_rows_change(world, edits):
     (node,) = await start(world)
     async with world.client() as client:
         await client.submit(release().order("a"))
-    await deploy(node, "unrelated table")
+    with pytest.raises(UpgradeFailed, match=r"orders of acme\.orders may have been renamed.*drops=\('orders',\)"):
+        await deploy(node, *edits)
 
 
 @pytest.mark.simulation(seed=0, replicas=1)

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.declarations.compatibility import Incompatible, Node, check_readable, merge
 from tauraft.fsm.packing import unpack_bytes
 
 
@@ -20,18 +19,21 @@ def lacking_tables(fsm: FSM, schema: bytes) -> list[str]:
 
     They are created even without rows, so that a watch can wait for the first.
     """
-    names = [part.removeprefix("table ") for part in unpack_bytes(schema) if part.startswith("table ")]
-    return [f"{fsm.fsm_name}/{name}" for name in names if name not in fsm.table_hints]
+    return [f"{fsm.fsm_name}/{name}" for name in _names_in(schema) if name not in fsm.table_hints]
 
 
 def renamed_table(
     name: str, stored: bytes, release: bytes, tables: Iterable[Table[Any, Any]]
 ) -> tuple[str, str] | None:
-    """Return a table with rows that the plugin's ``release`` lacks, and a table that it adds whose types fit them."""
-    before, after = _table_types(stored), _table_types(release)
+    """Return a table with rows that the plugin's ``release`` lacks, and a table that it adds, if there are both.
+
+    Their types are not compared, because the same edit may rename a table and change its rows in any way.
+    """
+    before = _names_in(stored)
     lacking = [_name_of(table) for table in tables if not table.is_declared and table.owner == name and table.rows]
-    pairs = ((old, new) for old in lacking if old in before for new in after if new not in before)
-    return next(((old, new) for old, new in pairs if _fit(before[old], after[new])), None)
+    return next(
+        ((old, new) for old in lacking if old in before for new in _names_in(release) if new not in before), None
+    )
 
 
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
@@ -67,39 +69,8 @@ def table_warnings(fsms: Iterable[FSM], tables: Iterable[Table[Any, Any]]) -> It
             )
 
 
-def _fit(stored: tuple[Node, Node], new: tuple[Node, Node]) -> bool:
-    """Return whether the key and row types ``new`` look like an edit of ``stored``.
-
-    The stored types may be the wider ones, because they keep each field that a release has had. A record can be both
-    wider and narrower. A merge proves nothing about other types, because any type merges with a union.
-    """
-    (stored_key, stored_row), (key, row) = stored, new
-    if stored_row[0] == row[0] == "record":
-        try:
-            row = merge(stored_row, row, "")
-        except Incompatible:
-            return False
-        stored, new = (stored_key, row), (key, row)
-    return _reads(new, stored) or _reads(stored, new)
-
-
-def _reads(reader: tuple[Node, Node], writer: tuple[Node, Node]) -> bool:
-    """Return whether a table with the key and row types ``reader`` can read every row of one with ``writer``."""
-    try:
-        for written, read in zip(writer, reader, strict=True):
-            check_readable(written, read, "")
-    except Incompatible:
-        return False
-    return True
-
-
-def _table_types(schema: bytes) -> dict[str, tuple[Node, Node]]:
-    parts = unpack_bytes(schema)
-    return {
-        part.removeprefix("table "): (parts[f"key of {part}"], parts[part])
-        for part in parts
-        if part.startswith("table ")
-    }
+def _names_in(schema: bytes) -> list[str]:
+    return [part.removeprefix("table ") for part in unpack_bytes(schema) if part.startswith("table ")]
 
 
 def _name_of(table: Table[Any, Any]) -> str:
