@@ -84,8 +84,9 @@ def post_worker_init(worker):
         os.kill(os.getppid(), signal.SIGTERM)
     worker.run = use_and_stop
 """
+STOP, UVICORN = "os.kill(master, signal.SIGTERM)", "uvicorn.workers.UvicornWorker"
 APPLICATION_WITH_LIFESPAN = """
-import contextlib, os, signal, threading, time, tauraft
+import contextlib, http.client, os, signal, threading, time, tauraft
 from starlette.applications import Starlette
 
 cluster, master = tauraft.Cluster("/raft/x", data_dir="data", expect=1), os.getpid()
@@ -94,20 +95,35 @@ serving, stopping = threading.Event(), threading.Event()
 @cluster.cron("@every 1s", name="job")
 def job(tick):
     if os.getpid() != master and serving.is_set() and not stopping.is_set():
-        os.kill(master, signal.SIGTERM)
+        {stop}
         stopping.wait()
-        time.sleep(1)
+        time.sleep(0.5)
+        os.kill(os.getpid(), signal.SIGTERM)  # the master repeats it during a reload
+        time.sleep(0.5)
         print("the job has finished", flush=True)
+
+def request():
+    connection = http.client.HTTPConnection("127.0.0.1", port)
+    connection.request("GET", "/")
+    connection.getresponse().read()
+    connection.close()
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
-    with cluster:
+    with {block}:
         serving.set()
         yield
         stopping.set()
+    print("the lifespan has ended", flush=True)
+    os.kill(master, signal.SIGTERM)
 
 cluster.start()
 application = Starlette(lifespan=lifespan)
+"""
+HOOKS_WITH_PORT = """
+def post_worker_init(worker):
+    import app
+    app.port = worker.sockets[0].getsockname()[1]
 """
 HOOKS_WITH_THREAD = """
 import threading
@@ -167,8 +183,20 @@ def test_a_with_block_leaves_the_object_open_in_a_worker_but_not_in_its_child(tm
     assert "a child has closed it" in ended.stdout and "the worker has closed it" not in ended.stdout, ended
 
 
-def test_a_with_block_in_the_lifespan_of_a_uvicorn_worker_waits_for_the_running_job(tmp_path: Path) -> None:
-    ended = serve(tmp_path, APPLICATION_WITH_LIFESPAN, "", "-m gunicorn --preload -k uvicorn.workers.UvicornWorker")
+@pytest.mark.parametrize(
+    ("stop", "worker"),
+    [(STOP, UVICORN), ("request()", f"{UVICORN} --max-requests=1"), (STOP, "asgi")],
+    ids=["uvicorn", "uvicorn after its last request", "gunicorn's own worker"],
+)
+def test_a_with_block_in_a_lifespan_waits_for_the_running_job(tmp_path: Path, stop: str, worker: str) -> None:
+    application = APPLICATION_WITH_LIFESPAN.format(stop=stop, block="cluster")
+    ended = serve(tmp_path, application, HOOKS_WITH_PORT, f"-m gunicorn --preload -k {worker}")
+    assert ended.returncode == 0 and ended.stdout.startswith("the job has finished\nthe lifespan has ended"), ended
+
+
+def test_a_uvicorn_worker_without_a_with_block_waits_for_the_running_job_at_its_exit(tmp_path: Path) -> None:
+    application = APPLICATION_WITH_LIFESPAN.format(stop=STOP, block="contextlib.nullcontext()")
+    ended = serve(tmp_path, application, "", f"-m gunicorn --preload -k {UVICORN}")
     assert ended.returncode == 0 and "the job has finished" in ended.stdout, ended
 
 

@@ -13,6 +13,7 @@ import os
 import signal
 import traceback
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -66,16 +67,18 @@ def _after_fork() -> None:
             settings = frame.f_locals["self"].cfg
             settings.set("post_worker_init", _followed_by_start(settings.post_worker_init))
             for cluster in _left_open():
-                cluster._share_start(_is_serving)
+                cluster._share_start(partial(_is_serving, frame.f_locals["worker"]))
 
 
-def _is_serving() -> bool:
-    """Return ``False`` once uvicorn has been told to stop and has answered its last request.
+def _is_serving(worker: Any) -> bool:
+    """Return whether ``worker`` still listens. An ASGI server closes its sockets before it ends the lifespan."""
+    return any((sock := listener.sock) is not None and sock.fileno() >= 0 for listener in worker.sockets)
 
-    It then ends the lifespan and kills the worker with the signal, so no exit handler could wait for the running jobs.
-    """
-    server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-    return type(server).__module__ != "uvicorn.server" or not server.should_exit or bool(server.server_state.tasks)
+
+def _exit_gracefully(number: int, frame: FrameType | None) -> None:
+    """Handle SIGTERM by an ordinary exit, which waits for the running jobs."""
+    signal.signal(number, lambda number, frame: None)  # the master repeats the signal during a reload
+    raise SystemExit(0)
 
 
 def _left_open() -> list[Any]:
@@ -87,6 +90,9 @@ def _left_open() -> list[Any]:
 def _followed_by_start(hook: Callable[[Any], object]) -> Callable[[Any], None]:
     def post_worker_init(worker: Any) -> None:
         hook(worker)
+        # Once uvicorn has stopped, it passes the signal on to the earlier handler. The default one would kill the jobs.
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, _exit_gracefully)
         for cluster in _left_open():
             _start(cluster)
 
