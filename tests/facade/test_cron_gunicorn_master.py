@@ -196,8 +196,10 @@ def test_a_with_block_in_a_lifespan_waits_for_the_running_job(tmp_path: Path, st
 
 def test_a_uvicorn_worker_without_a_with_block_waits_for_the_running_job_at_its_exit(tmp_path: Path) -> None:
     application = APPLICATION_WITH_LIFESPAN.format(stop=STOP, block="contextlib.nullcontext()")
+    application += "import atexit; atexit.register(print, 'an exit handler runs')"
     ended = serve(tmp_path, application, "", f"-m gunicorn --preload -k {UVICORN}")
     assert ended.returncode == 0 and "the job has finished" in ended.stdout, ended
+    assert ended.stdout.count("an exit handler runs") == 1, ended  # only in the master
 
 
 def test_a_hook_can_start_the_object_in_a_thread(tmp_path: Path) -> None:

@@ -75,10 +75,18 @@ def _is_serving(worker: Any) -> bool:
     return any((sock := listener.sock) is not None and sock.fileno() >= 0 for listener in worker.sockets)
 
 
-def _exit_gracefully(number: int, frame: FrameType | None) -> None:
-    """Handle SIGTERM by an ordinary exit, which waits for the running jobs."""
+def _close_and_terminate(clusters: list[Any], number: int, frame: FrameType | None) -> None:
+    """Wait for the running jobs, and then let the signal end the process.
+
+    An ordinary exit would also wait for the application's threads, and run the exit handlers of the master.
+    """
     signal.signal(number, lambda number, frame: None)  # the master repeats the signal during a reload
-    raise SystemExit(0)
+    try:
+        for cluster in clusters:
+            cluster.close()
+    finally:
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
 
 
 def _left_open() -> list[Any]:
@@ -89,10 +97,11 @@ def _left_open() -> list[Any]:
 
 def _followed_by_start(hook: Callable[[Any], object]) -> Callable[[Any], None]:
     def post_worker_init(worker: Any) -> None:
+        inherited = [cluster for cluster in _left_open() if not inspect.iscoroutinefunction(cluster.close)]
         hook(worker)
         # Once uvicorn has stopped, it passes the signal on to the earlier handler. The default one would kill the jobs.
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, _exit_gracefully)
+            signal.signal(signal.SIGTERM, partial(_close_and_terminate, inherited))
         for cluster in _left_open():
             _start(cluster)
 
