@@ -14,7 +14,7 @@ import sys
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from tauraft.fsm.declarations.outside_state import warn_of_state
 from tauraft.fsm.declarations.unsent import check_truth_test
@@ -130,8 +130,16 @@ def _has_side_effect(called: Any) -> bool:
         return name in _SIDE_EFFECTS and (owner.__name__ in _IO_MODULES or owner.__name__ in ("time", "_winapi"))
     if name in ("write", "writelines", "truncate") and isinstance(owner, io.IOBase):
         written = getattr(owner, "buffer", owner)
-        return isinstance(getattr(written, "raw", written), io.FileIO) and owner not in (sys.stdout, sys.stderr)
+        file = getattr(written, "raw", written)
+        return isinstance(file, io.FileIO) and not any(_writes_to(one, file) for one in (sys.stdout, sys.stderr))
     return issubclass(type(owner), _socket.socket)
+
+
+def _writes_to(stream: TextIO, file: io.FileIO) -> bool:
+    try:
+        return stream.fileno() == file.fileno()
+    except (AttributeError, ValueError):  # the stream has no descriptor, or one of the two is closed
+        return False
 
 
 def _rule_against(called: Any) -> str | None:

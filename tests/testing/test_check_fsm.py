@@ -6,7 +6,10 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import redirect_stdout
+from io import TextIOWrapper
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from uuid import UUID, uuid4
 
 import pytest
@@ -81,6 +84,17 @@ def test_a_class_defined_in_a_function_can_be_checked() -> None:
 
 def test_a_handler_may_use_clocks_random_numbers_files_and_loggers() -> None:
     assert set(check_fsm(bad.IsOrdinaryPython, examples=30, unreached="ignore").reached) == {"Tags", "redeem", "age"}
+
+
+def test_a_handler_may_print_to_a_stream_that_wraps_a_file(tmp_path: Path) -> None:
+    """pytest captures the output in this way on Windows."""
+    with (
+        NamedTemporaryFile(dir=tmp_path, buffering=0) as file,
+        TextIOWrapper(file, "utf-8", write_through=True) as stream,
+    ):
+        with redirect_stdout(stream):
+            check_fsm(bad.IsOrdinaryPython, examples=5, unreached="ignore")
+        assert file.tell() > 0
 
 
 def test_each_sequence_starts_with_the_random_ids_that_the_scenario_got() -> None:
