@@ -30,10 +30,9 @@ def renamed_table(
     Their types are not compared, because the same edit may rename a table and change its rows in any way.
     """
     before = _names_in(stored)
+    added = [new for new in _names_in(release) if new not in before]
     lacking = [_name_of(table) for table in tables if not table.is_declared and table.owner == name and table.rows]
-    return next(
-        ((old, new) for old in lacking if old in before for new in _names_in(release) if new not in before), None
-    )
+    return next(((old, new) for old in lacking if old in before for new in added), None)
 
 
 def kept_by(new: FSM | type[FSM], tables: Iterable[Table[Any, Any]]) -> list[Table[Any, Any]]:
