@@ -72,6 +72,8 @@ EDITS = {
     ],
     "note": [("    # fields", "    note: str = ''")],
     "weight": [("    # fields", "    weight: int = 0")],
+    "tip or label": [("    # fields", "    extra: int | str = 0")],
+    "tip and note": [("    # fields", "    extra: int = 0\n    note: str = ''")],
     "other field": [("price: int = 100", "cost: int = 100")],
     "other default": [("price: int = 100", "price: int = 200")],
     "new name": [("orders: Table", "sales: Table"), ("self.orders[name] =", "self.sales[name] =")],

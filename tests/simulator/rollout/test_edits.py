@@ -108,10 +108,18 @@ async def test_a_leader_that_refuses_an_edit_stores_nothing_of_it(world):
 
 @pytest.mark.simulation(seed=0, replicas=1)
 @pytest.mark.parametrize(
-    "edits", [("new name", "note"), ("new name", "other default"), ("new name", "other field"), ("unrelated table",)]
+    ("before", "edits"),
+    [
+        ((), ("new name", "note")),
+        (("note",), ("new name",)),
+        (("tip or label",), ("new name", "tip and note")),
+        ((), ("new name", "other default")),
+        ((), ("new name", "other field")),
+        ((), ("unrelated table",)),
+    ],
 )
-async def test_a_renamed_table_is_refused_however_its_rows_change(world, edits):
-    (node,) = await start(world)
+async def test_a_renamed_table_is_refused_however_its_rows_change(world, before, edits):
+    (node,) = await start(world, *before)
     async with world.client() as client:
         await client.submit(release().order("a"))
     with pytest.raises(UpgradeFailed, match=r"orders of acme\.orders may have been renamed.*drops=\('orders',\)"):
