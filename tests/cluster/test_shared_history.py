@@ -65,6 +65,7 @@ def test_the_last_member_with_the_history_stays_until_it_has_been_copied(nodes, 
 
 def test_the_horizon_passes_a_gap_only_once_every_member_has_reported(nodes):
     members = nodes.voters("a", "b", "c", expect=3)
+    wait_until(lambda: all(one.label for one in members[0].members()), "each has announced its label")
     write(members[0])
     for member in members:
         member.kv.get("price")
