@@ -90,7 +90,7 @@ bench: $(READY)
 	$(BIN)/python -m benchmarks.run
 
 guards: $(READY)
-	$(BIN)/pytest -n 3 --dist worksteal -q -m "slow and not soak and guard" $(ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal -q -m guard $(ARGS)
 
 # The lock file names no package index and no local path, so it works on any machine, with every supported Python.
 lock: $(READY)

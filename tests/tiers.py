@@ -20,7 +20,7 @@ MARKERS = {
     "untimed": "only computes, so its result does not depend on how much processor time it gets",
     "alone": "no other test may compete with its processes",
     "counterpart": "a slow test that needs a program which `.ci/counterparts` installs",
-    "guard": "a slow test that `make guards` runs",
+    "guard": "a mutation test, which `make guards` runs",
 }
 IDLE_TIMEOUT_S = 3_600
 

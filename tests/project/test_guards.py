@@ -5,6 +5,8 @@ guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAF
 rule. Two other tests check that each edit still matches the source, and that the edited file is still valid Python. An
 edit that causes a ``SyntaxError`` or a ``NameError`` would fail its test whether or not the test checks the rule.
 
+``.ci/run`` tries the first guard of each rule, and ``make soak`` tries the others.
+
 A guard's test must also pass without the edit. ``.ci/run`` sets ``PASSED_TESTS`` to a folder with the JUnit reports of
 its other steps, and the tests that have passed there are not run unedited again.
 """
@@ -197,7 +199,13 @@ def test_a_guards_run_does_not_clean_up_the_temporary_directories_of_other_runs(
 @pytest.mark.slow
 @pytest.mark.guard
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
+@pytest.mark.parametrize(
+    "guard",
+    [
+        pytest.param(guard, id=name, marks=() if name.endswith("-1") else pytest.mark.soak)
+        for name, guard in GUARDS.items()
+    ],
+)
 def test_each_guards_test_fails_when_its_safety_rule_is_broken(guard: Guard, tree: Path) -> None:
     assert passes_without_edits(guard.test, tree)
     file = tree / guard.edit[0]
