@@ -181,7 +181,8 @@ def test_filling_the_quota_kills_no_voter_and_other_clients_keep_their_locks(
         assert not throughout.lost.is_set() and client.lock("throughout").info().token == throughout.token
 
 
-@pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES, pytest.param(CAP_BYTES, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES, CAP_BYTES])
 def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(voters: Voters) -> None:
     with voters.client() as client:
         fill(client, KINDS["keys"], 100_000)

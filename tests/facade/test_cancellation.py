@@ -237,10 +237,11 @@ class TimeLimitExceeded(Exception):
     """Simulates the time limit of a task queue, which is raised in a job by a signal handler or another thread."""
 
 
-@pytest.fixture(params=[KeyboardInterrupt, TimeLimitExceeded])
-def interruption(request: pytest.FixtureRequest) -> type[BaseException]:
-    error: type[BaseException] = request.param
-    return error
+INTERRUPTED_HOLDS = [
+    pytest.param(kind, error, marks=() if kind == "lock" or error is KeyboardInterrupt else pytest.mark.soak)
+    for kind in KINDS
+    for error in (KeyboardInterrupt, TimeLimitExceeded)
+]
 
 
 def test_the_interrupter_skips_everything_that_a_finalizer_calls(host: MachineHost) -> None:
@@ -256,7 +257,7 @@ def test_the_interrupter_skips_everything_that_a_finalizer_calls(host: MachineHo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "interruption"), INTERRUPTED_HOLDS)
 def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
 ) -> None:
@@ -275,7 +276,7 @@ def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "interruption"), INTERRUPTED_HOLDS)
 def test_an_interrupt_at_each_line_of_release_leaves_nothing_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
 ) -> None:

@@ -17,7 +17,7 @@ from tests.simulator.chaos.editing.releases import EDITS, draw_releases
 from tests.simulator.chaos.editing.runs import play_edits
 
 pytestmark = pytest.mark.untimed
-SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.soak) for seed in range(40)]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed in (0, 2) else pytest.mark.soak) for seed in range(40)]
 
 
 @pytest.fixture(autouse=True)
