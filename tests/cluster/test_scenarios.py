@@ -74,10 +74,13 @@ def test_the_leader_and_a_follower_both_serve_set_get_delete_and_keys(
                 one.set("k", None)
             with pytest.raises(TypeError):
                 one.set("k")
-            with pytest.raises(tauraft.InvalidCommand):
-                one.submit(Unknown("x"))
             for name in ("bytes", "empty", "text/2"):
                 assert one.delete(name)
+        # A command that is in flight while the client moves is sent twice, and its refusal then has an unknown outcome.
+        wait_until(lambda: client.status().peer_id == leader.peer_id, "the client has moved to the leader")
+        for one in (member, client):
+            with pytest.raises(tauraft.InvalidCommand):
+                one.submit(Unknown("x"))
 
 
 def test_a_node_alone_forms_a_cluster_that_later_ones_join(nodes: Nodes) -> None:
