@@ -306,6 +306,7 @@ async def test_a_host_that_other_machines_can_reach_needs_credentials(tmp_path: 
             await founder(host, tmp_path).start()
 
 
+# py-libp2p's QUIC needs seconds of processor time for the large value, and a session's renewals wait behind it.
 @pytest.mark.parametrize("kind", ["websocket", pytest.param("quic", marks=pytest.mark.alone), "tls", "no listener"])
 async def test_a_cluster_runs_over_each_libp2p_transport(tmp_path: Path, kind: str) -> None:
     from libp2p.crypto.ed25519 import create_new_key_pair
@@ -323,9 +324,7 @@ async def test_a_cluster_runs_over_each_libp2p_transport(tmp_path: Path, kind: s
 
     async with host("a") as a, host("b") as b:
         await connect(b, a)
-        # py-libp2p's QUIC needs seconds of processor time for the large value, and a session's renewals wait behind it.
-        members = [member(one, tmp_path, expect=2, timeout=TIMEOUT_S, session_ttl=TIMEOUT_S) for one in (a, b)]
-        async with started(*members) as (one, two):
+        async with started(*(member(one, tmp_path, expect=2, timeout=TIMEOUT_S) for one in (a, b))) as (one, two):
             await one.kv.put("large", bytes(500_000))
             assert await two.get("large") == bytes(500_000)
             assert not [finding for finding in (await one.examine()).findings if "connect" in str(finding)]
