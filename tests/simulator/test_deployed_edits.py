@@ -17,6 +17,7 @@ from tests.simulator.chaos.editing.releases import EDITS, draw_releases
 from tests.simulator.chaos.editing.runs import play_edits
 
 pytestmark = pytest.mark.untimed
+# Guards name the seeds 0 and 2, and a guard cannot run a soak test.
 SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed in (0, 2) else pytest.mark.soak) for seed in range(40)]
 
 
