@@ -30,6 +30,8 @@ from tauraft.util.addresses import split_address
 
 NAMESPACE: Final = "/raft/suite"
 LIMIT_S: Final = 20.0
+# How long ``connect`` must wait for an address before a later one may win.
+HEAD_START_S: Final = 0.1
 
 
 class TransportHarness(Protocol):
@@ -315,15 +317,24 @@ async def frames_sent_later_keep_their_order(harness: TransportHarness) -> None:
 async def addresses_are_tried_in_their_order_whoever_is_connected(harness: TransportHarness) -> None:
     """Check that ``connect`` tries the given addresses in order, even if a later one is already connected.
 
-    A client relies on this to move away from a node that is reachable but cannot serve it.
+    A client relies on this to move away from a node that is reachable but cannot serve it. A transport may dial the
+    next address while a slow handshake is still running, so the first address is sure to win only once it is connected.
     """
     async with AsyncExitStack() as stack:
         a, b, c = [await stack.enter_async_context(harness.start(name)) for name in "abc"]
         for node in b, c:
             node.serve(NAMESPACE, echo)
-        for one, other in (b, c), (c, b), (b, c):
+        for one, other in (b, c), (c, b):
+            began_s = anyio.current_time()
             stream = await a.connect(NAMESPACE, addresses=[*one.addresses, *other.addresses])
-            assert stream.peer_id == one.peer_id
+            assert stream.peer_id == one.peer_id or anyio.current_time() - began_s >= HEAD_START_S, (
+                f"connect() chose a later address without waiting {HEAD_START_S:g} s for the first address"
+            )
+        for node in b, c:
+            await a.connect(NAMESPACE, addresses=node.addresses)
+        for one, other in (b, c), (c, b):
+            stream = await a.connect(NAMESPACE, addresses=[*one.addresses, *other.addresses])
+            assert stream.peer_id == one.peer_id, "connect() passed over the first address, whose peer is connected"
 
 
 async def cancelled_receives_lose_nothing(harness: TransportHarness) -> None:
