@@ -61,6 +61,14 @@ def post_worker_init(worker):
             run()
     worker.run = start_and_run
 """
+APPLICATION_WITH_SILENT_JOB = """
+import tauraft
+
+cluster = tauraft.Cluster("/raft/x", data_dir="data", expect=1)
+cluster.cron("@every 1s", name="job")(lambda tick: None)
+cluster.start()
+application = print
+"""
 HOOKS_WITH_BLOCK = """
 import multiprocessing, os, signal, tauraft
 
@@ -74,8 +82,6 @@ def use(user):
         print(user, "has closed it", flush=True)
 
 def post_worker_init(worker):
-    import app
-    app.importer = os.getpid()  # the job then leaves the server running
     def use_and_stop():
         child = multiprocessing.get_context("fork").Process(target=use, args=["a child"])
         child.start()
@@ -178,7 +184,7 @@ def test_the_application_can_start_the_object_in_a_worker_after_the_hooks(tmp_pa
 
 
 def test_a_with_block_leaves_the_object_open_in_a_worker_but_not_in_its_child(tmp_path: Path) -> None:
-    ended = serve(tmp_path, APPLICATION, HOOKS_WITH_BLOCK, "-m gunicorn --preload")
+    ended = serve(tmp_path, APPLICATION_WITH_SILENT_JOB, HOOKS_WITH_BLOCK, "-m gunicorn --preload")
     assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended
     assert "a child has closed it" in ended.stdout and "the worker has closed it" not in ended.stdout, ended
 

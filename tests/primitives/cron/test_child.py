@@ -64,9 +64,8 @@ def run_and_stop(one: Child, ready: Path, stop: Callable[[], object]) -> Outcome
 
 
 def program(text: str) -> subprocess.CompletedProcess[str]:
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     command = [sys.executable, "-W", "error", "-c", PROGRAM + text]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
+    return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
 @pytest.mark.parametrize("leave", [sys.exit, os._exit])
@@ -109,10 +108,7 @@ def test_the_outcome_has_the_traceback() -> None:
     assert "eval(expression)" in outcome.output and "eval(expression)" in outcome.traceback
 
 
-def test_a_killed_run_keeps_the_lines_that_it_has_printed(
-    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+def test_a_killed_run_keeps_the_lines_that_it_has_printed(capfd: pytest.CaptureFixture[str]) -> None:
     run("print('printed'), os.kill(os.getpid(), signal.SIGKILL)")
     assert capfd.readouterr().out == "printed\n"
 
