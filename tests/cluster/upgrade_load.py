@@ -40,10 +40,14 @@ def run(cluster, directory):
             note(directory, "done", item.id)
 
     def hold():
-        with cluster.lock("only").acquire(timeout=1) as held:
-            note(directory, "holds", held.token)
-            time.sleep(0.005)
-            note(directory, "holds", held.token)
+        try:
+            with cluster.lock("only").acquire(timeout=1) as held:
+                note(directory, "holds", held.token)
+                time.sleep(0.005)
+                note(directory, "holds", held.token)
+        except tauraft.LockLost as error:
+            if "was closed or has stopped" not in str(error):  # the test may stop the process during the block
+                raise
 
     def repeat(step):
         with suppress(tauraft.Shutdown):
