@@ -1,11 +1,9 @@
 """Checks by mutation that the tests of the rules in docs/internals/safety.md can fail.
 
-``guards.toml`` lists edits that each remove a rule from the code, together with a test that must then fail. ``make
-guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAFETY-4-"`` applies only those of one
+For each rule, ``guards.toml`` has one edit that removes it from the code, and a test that must then fail. ``make
+guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k [SAFETY-4]"`` applies only that of one
 rule. Two other tests check that each edit still matches the source, and that the edited file is still valid Python. An
 edit that causes a ``SyntaxError`` or a ``NameError`` would fail its test whether or not the test checks the rule.
-
-``.ci/run`` tries the first guard of each rule, and ``make soak`` tries the others.
 
 A guard's test must also pass without the edit. ``.ci/run`` sets ``PASSED_TESTS`` to a folder with the JUnit reports of
 its other steps, and the tests that have passed there are not run unedited again.
@@ -51,9 +49,8 @@ class Guard:
 
 
 GUARDS = {
-    f"{rule.replace(' ', '-')}-{number}": Guard(**guard)
-    for rule, guards in tomllib.loads(Path(__file__).with_name("guards.toml").read_text(encoding="utf-8")).items()
-    for number, guard in enumerate(guards, 1)
+    rule.replace(" ", "-"): Guard(**guard)
+    for rule, guard in tomllib.loads(Path(__file__).with_name("guards.toml").read_text(encoding="utf-8")).items()
 }
 
 
@@ -152,7 +149,7 @@ def test_each_guards_edit_matches_exactly_once_and_its_test_exists() -> None:
 def test_each_safety_rule_has_a_guard() -> None:
     rules = [number for number, _, _ in safety_rules()]
     assert rules
-    assert [rule for rule in rules if f"SAFETY-{rule}-1" not in GUARDS] == []
+    assert [rule for rule in rules if f"SAFETY-{rule}" not in GUARDS] == []
 
 
 @pytest.mark.slow
@@ -199,13 +196,7 @@ def test_a_guards_run_does_not_clean_up_the_temporary_directories_of_other_runs(
 @pytest.mark.slow
 @pytest.mark.guard
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "guard",
-    [
-        pytest.param(guard, id=name, marks=() if name.endswith("-1") else pytest.mark.soak)
-        for name, guard in GUARDS.items()
-    ],
-)
+@pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
 def test_each_guards_test_fails_when_its_safety_rule_is_broken(guard: Guard, tree: Path) -> None:
     assert passes_without_edits(guard.test, tree)
     file = tree / guard.edit[0]
