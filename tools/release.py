@@ -12,7 +12,9 @@ The files are generated from the commit in git, so the tests themselves do not n
 release deletes all but ``entries.gz`` from the folders of the earlier ones, of which only the data must keep working.
 
 A release that is not recorded yet must first pass ``make soak``, which this command runs in a temporary clone of it. If
-the soak has passed already, name that commit with ``--soaked``. It may differ from the release only in the changelog.
+the soak has passed already, name that commit with ``--soaked``. It must have the same product code as the release.
+
+Recording a new release also opens the next cluster level, so that the following changes have a level to declare.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ import argparse
 import gzip
 import io
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -45,6 +48,10 @@ LEFT_OUT: Final = (
 )  # fmt: skip
 SUFFIXES: Final = (".md", ".py", ".toml")
 PACKAGES: Final = ("", "plugins", "primitives", "integrations")
+# The soak tests what runs in a cluster. `.ci/run` covers the test kit, and has passed on every commit of `main`.
+PRODUCT_CODE: Final = ("tauraft", "plugins", "primitives", "integrations", "requirements.lock", ":!tauraft/testing")
+LEVELS: Final = "tauraft/server/state_machine/levels.py"
+NEWEST_LEVEL: Final = re.compile(r"^NEWEST: Final = (\d+)$", re.MULTILINE)
 # These variables could make `make soak` leave out tests, ignore failures, or test other code than the clone's.
 NOT_INHERITED: Final = ("ARGS", "GNUMAKEFLAGS", "MAKEFLAGS", "PYTEST_ADDOPTS", "PYTHONPATH")
 ONLY_OF_THE_NEWEST: Final = ("programs.tar.gz", "surface.txt", "messages.txt", "openapi.json.gz")
@@ -86,6 +93,7 @@ def keep(commit: str, soaked: str | None = None) -> Path:
             for file in sorted(RELEASED.glob("*/*")):
                 if file.name in ONLY_OF_THE_NEWEST and file.parent != place:
                     file.unlink()
+            _open_next_level(tree)
     return place
 
 
@@ -102,9 +110,16 @@ def declare(package: Path, where: Path) -> None:
     (metadata / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
 
 
+def _open_next_level(tree: Path) -> None:
+    """Set the checkout's newest cluster level to the one above that of the release in ``tree``."""
+    (released,) = NEWEST_LEVEL.findall((tree / LEVELS).read_text(encoding="utf-8"))
+    source = (ROOT / LEVELS).read_text(encoding="utf-8")
+    (ROOT / LEVELS).write_text(NEWEST_LEVEL.sub(f"NEWEST: Final = {int(released) + 1}", source), encoding="utf-8")
+
+
 def _must_have_same_code(commit: str, soaked: str) -> None:
-    """Exit unless the soak of the commit ``soaked`` has tested everything that is in ``commit``."""
-    if changed := _git("diff", "--name-only", soaked, commit, "--", ":!CHANGELOG.md").decode().splitlines():
+    """Exit unless the soak of the commit ``soaked`` has tested the product code of ``commit``."""
+    if changed := _git("diff", "--name-only", soaked, commit, "--", *PRODUCT_CODE).decode().splitlines():
         sys.exit(
             f"the soak of {soaked} does not cover {commit}, which changes {', '.join(changed)}; nothing was recorded. "
             "Leave out --soaked to run the soak again"

@@ -25,6 +25,8 @@ def repository(tmp_path: Path) -> Path:
         "tools/release.py": (ROOT / "tools/release.py").read_text(encoding="utf-8"),
         "tools/surface.py": "print('name tiny')",
         "tauraft/__init__.py": "",
+        "tauraft/testing/__init__.py": "",
+        "tauraft/server/state_machine/levels.py": "OLDEST: Final = 1\nNEWEST: Final = 4\n",
         "tauraft/http/api/contributions.py": "endpoints_of = slice",
         "tauraft/http/api/openapi.py": "describe = repr",
         "tests/released/messages.py": "",
@@ -80,20 +82,29 @@ def test_nothing_is_written_for_a_commit_that_does_not_pass_the_soak(
     assert set(os.listdir(repository / "tests/released")) == {"entries.py", "messages.py"}
 
 
-def test_an_earlier_soak_counts_if_only_the_changelog_has_changed_since(repository: Path) -> None:
+def test_an_earlier_soak_counts_if_the_product_code_has_not_changed_since(repository: Path) -> None:
     soaked = commit(repository, FAILS)
-    (repository / "CHANGELOG.md").write_text("A reworded entry.", encoding="utf-8")
+    for name in ("CHANGELOG.md", "tests/test_new.py", "tauraft/testing/__init__.py"):
+        (repository / name).write_text("# An edit.", encoding="utf-8")
     release = commit(repository, FAILS)
     assert record(repository, release, "--soaked", soaked).returncode == 0
     assert (repository / "tests/released" / release / "entries.gz").exists()
 
 
-def test_an_earlier_soak_does_not_count_if_other_files_have_changed_since(repository: Path) -> None:
+def test_an_earlier_soak_does_not_count_if_the_product_code_has_changed_since(repository: Path) -> None:
     soaked = commit(repository, PASSES)
+    (repository / "tauraft/__init__.py").write_text("# An edit.", encoding="utf-8")
     release = commit(repository, FAILS)
     done = record(repository, release, "--soaked", soaked)
-    assert (done.returncode, "which changes Makefile" in done.stderr) == (1, True)
+    assert (done.returncode, "which changes tauraft/__init__.py;" in done.stderr) == (1, True)
     assert not (repository / "tests/released" / release).exists()
+
+
+def test_recording_a_release_opens_the_next_level_once(repository: Path) -> None:
+    release = commit(repository, PASSES)
+    assert [record(repository, release).returncode for _ in range(2)] == [0, 0]
+    levels = repository / "tauraft/server/state_machine/levels.py"
+    assert levels.read_text(encoding="utf-8") == "OLDEST: Final = 1\nNEWEST: Final = 5\n"
 
 
 def test_a_recorded_release_is_recorded_again_without_a_soak(repository: Path) -> None:

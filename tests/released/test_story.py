@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 # No replay runs these messages, because they matter only to third-party plugins, and so are in prepared entries.
 ONLY_ON_THE_LEADER = {(SYSTEM, "RetryTimers")}
 # The system's own tables do not declare their level.
-SYSTEM_TABLES = {8: ("attachments", "data_timers", "index_sizes", "passes", "pieces", "stops", "waiting_commands")}
+SYSTEM_TABLES: dict[int, tuple[str, ...]] = {}
 
 
 class ObservedStory(Story):
@@ -44,10 +44,12 @@ class ObservedStory(Story):
 
     def append(self, entry: batch.Batch) -> Sequence[Outcome]:
         level, outcomes = self.machine.state.level, super().append(entry)
-        if self._is_random or self.machine.state.level < levels.NEWEST:
+        if self._is_random:
             return outcomes
-        if level == levels.NEWEST:
+        if level >= levels.LOGS_EFFECTS:
             self.formats.add(self.entries[-1][1])
+        if self.machine.state.level < levels.NEWEST:
+            return outcomes
         self.filled.update(table.name for table in self.machine.tables if table.rows)
         rows = [new for frame in self.machine.runner.changes for *_, new in frame.changes]
         for payload in [item[4] for item in entry.items] + [row.payload for row in rows if isinstance(row, TimerRow)]:
@@ -83,7 +85,7 @@ def test_the_story_fills_each_table_of_the_newest_level(story: ObservedStory) ->
     assert added - story.filled == set()
 
 
-def test_the_story_has_each_format_of_entry_at_the_newest_level(story: ObservedStory) -> None:
+def test_the_story_has_each_format_of_entry_that_a_leader_writes(story: ObservedStory) -> None:
     assert story.formats == {value for name, value in vars(batch).items() if name.startswith("FORMAT")}
 
 
