@@ -67,7 +67,7 @@ def assert_in_step(replica):
     assert list(fsm.by_alias.range()) == sorted(named, key=lambda pair: pair[1].alias)
 
 
-@pytest.fixture(params=[levels.PREVIOUS, levels.NEWEST], ids=["stored", "local"])
+@pytest.fixture(params=[levels.LOGS_EFFECTS - 1, levels.NEWEST], ids=["stored", "local"])
 def replica(request):
     replica = Harness(Jobs, level=request.param)
     act(replica, lambda fsm: fsm.jobs.update({1: Job("bo", 2, "x"), 2: Job("al", 5), 3: Job("bo", 1), 4: Job("bo", 2)}))
@@ -151,7 +151,7 @@ def test_entries_count_in_the_quota_but_are_no_changes_for_watches(replica):
         act(replica, lambda fsm: fsm.jobs.__setitem__(5, Job("o" * 2_000)))  # the row alone would fit
 
 
-@pytest.mark.parametrize("replica", [levels.PREVIOUS], indirect=True)
+@pytest.mark.parametrize("replica", [levels.LOGS_EFFECTS - 1], indirect=True)
 def test_the_edited_function_of_a_stored_index_is_named(replica):
     table = replica.fsm(Jobs).jobs
     table.rows[1] = Job("edited")  # as if the function had given another value for the stored row
@@ -191,7 +191,7 @@ def test_none_is_in_no_index_from_level_5_and_fails_the_command_before(action):
     assert not replica.machine.diagnostics.warnings
 
 
-@pytest.mark.parametrize("level", [levels.PREVIOUS, levels.NEWEST])
+@pytest.mark.parametrize("level", [levels.LOGS_EFFECTS - 1, levels.NEWEST])
 def test_only_a_function_that_is_declared_with_key_gets_the_key(level):
     class Keyed(Jobs):
         by_parity: Index[tuple[int, str], int, Job] = Index.with_key("jobs", lambda key, job: (key % 2, job.owner))

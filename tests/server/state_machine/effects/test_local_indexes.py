@@ -73,7 +73,7 @@ def test_preparing_an_entry_leaves_the_index_as_it_was():
 
 
 def test_the_rise_to_level_8_replaces_stored_entries_and_keeps_their_size_in_the_quota():
-    replica = Harness(indexed(str), level=levels.PREVIOUS)
+    replica = Harness(indexed(str), level=levels.LOGS_EFFECTS - 1)
     ACTS[:] = [lambda fsm: fsm.emails.update({1: "Ada", 2: "Bo"})]
     replica.open().run(Act())
     replica.registry = Registry([indexed(str.lower)])
@@ -87,7 +87,7 @@ def test_the_rise_to_level_8_replaces_stored_entries_and_keeps_their_size_in_the
 
 
 def test_the_rise_to_level_8_gives_up_a_migration_that_stores_entries():
-    replica = desks.started(desks.Second, level=levels.PREVIOUS)
+    replica = desks.started(desks.Second, level=levels.LOGS_EFFECTS - 1)
     desks.activate(replica, desks.Second)
     replica.raise_level(levels.LOGS_EFFECTS)
     desks.finish(replica)
@@ -240,7 +240,7 @@ def test_a_trial_refuses_a_version_whose_new_unique_index_has_duplicates():
 
 
 def test_building_an_index_reports_progress():
-    replica = Harness(indexed(str), level=levels.PREVIOUS)
+    replica = Harness(indexed(str), level=levels.LOGS_EFFECTS - 1)
     ACTS[:] = [lambda fsm: fsm.emails.update(dict.fromkeys(range(5_000), "a"))]
     replica.open().run(Act())
     replica.machine.tables.digest()

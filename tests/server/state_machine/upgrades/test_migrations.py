@@ -185,7 +185,7 @@ def test_rows_can_move_to_another_table_and_be_summed_up():
     assert dict(fsm.totals) == {"a0": 667, "a1": 667, "a2": 666}
 
 
-@pytest.mark.parametrize(("level", "index_rows"), [(levels.PREVIOUS, 2_000), (levels.NEWEST, 0)])
+@pytest.mark.parametrize(("level", "index_rows"), [(levels.LOGS_EFFECTS - 1, 2_000), (levels.NEWEST, 0)])
 def test_a_new_field_or_stored_index_is_added_by_a_batched_migration(level, index_rows):
     @dataclass(frozen=True)
     class Longer(Note):
