@@ -121,7 +121,7 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         if self._first(name) is None and self._has_room(name, asked):
             return self._grant(name, asked, context)
         if wait_timeout == 0:
-            raise WouldWait("would-wait", worded("{not_free}, and this call does not wait", not_free=self.not_free))
+            raise WouldWait("would-wait", worded(t"{self.not_free}, and this call does not wait"))
         self.waiters[name, asked.ticket.revision] = asked
         if asked.ticket.revision != context.revision:
             self._advance(name, context)  # the request has resumed an earlier place, which may be the first

@@ -9,9 +9,11 @@ from string import Formatter
 import pytest
 
 from tauraft.errors import CompareFailed, TauraftError, TooLarge
-from tauraft.fsm import FSM, Command, Context, Ticket, applies
+from tauraft.fsm import FSM, Command, Context, Table, Ticket, applies
+from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.fsm.earlier_wording import EARLIER
 from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.wording import worded
 from tauraft.protocol.system import Activate
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.cron.messages import Schedule
@@ -27,8 +29,8 @@ def fields_of(template):
     return {field for _, field, _, _ in Formatter().parse(template) if field}
 
 
-def test_every_reworded_text_has_its_earlier_one_with_the_same_fields():
-    """Editing only the text in the code would otherwise change what is stored below level 3."""
+def test_every_reworded_text_has_an_earlier_one_that_needs_no_other_values():
+    """After an edit of only the text in the code, a replay below level 3 would not find the earlier text."""
     sources = (path.read_text() for folder in ("tauraft", "plugins") for path in (ROOT / folder).rglob("*.py"))
     calls = [
         node
@@ -37,10 +39,13 @@ def test_every_reworded_text_has_its_earlier_one_with_the_same_fields():
         for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "worded"
     ]
-    assert {call.args[0].value for call in calls} == set(EARLIER)
-    for call in calls:
-        template = call.args[0].value
-        assert fields_of(template) == fields_of(EARLIER[template]) == {keyword.arg for keyword in call.keywords}
+    keys = {
+        "".join(part.value if isinstance(part, ast.Constant) else "{}" for part in call.args[0].values)
+        for call in calls
+    }
+    assert keys == set(EARLIER)
+    for key, earlier in EARLIER.items():
+        assert fields_of(earlier) <= set(map(str, range(key.count("{}"))))
 
 
 @pytest.mark.parametrize(
@@ -74,6 +79,34 @@ def test_the_text_of_a_refusal_depends_on_the_cluster_level(level, text):
     with pytest.raises(CompareFailed) as refused:
         _ = session.run(PutIf("{k}", b"", if_absent=True)).value
     assert str(refused.value) == text
+
+
+def test_a_plain_string_is_formatted_with_the_keyword_arguments():
+    assert worded("{count} of {name!r}", count=2, name="seats") == "2 of 'seats'"
+
+
+@dataclass(frozen=True, slots=True)
+class PutOrNote(Command[None], fsm="test.notes"):
+    pass
+
+
+class Notes(FSM, name="test.notes"):
+    notes: Table[int, str]
+
+    @applies(PutOrNote)
+    def put_or_note(self, command: PutOrNote, context: Context) -> None:
+        try:
+            context.run(encode_message(PutIf("k", b"", if_absent=True)))
+        except CompareFailed as error:
+            self.notes[0] = str(error)
+
+
+def test_below_level_3_a_handler_that_stores_a_caught_error_gets_the_text_of_release_0_3_0():
+    replica = Harness(KeyValue, Notes, level=2)
+    session = replica.open()
+    session.run(PutOrNote())
+    session.run(PutOrNote())
+    assert replica.fsm(Notes).notes[0] == "'k' is there already; nothing changed"
 
 
 @dataclass(frozen=True, slots=True)

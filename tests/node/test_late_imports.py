@@ -88,7 +88,7 @@ class SoldOut(tauraft.Refused): ...
 before = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, before[1]))
 legacy.BELOW_LEVEL_3.set(True)
-encoded = tauraft.errors.encode(SoldOut("sold-out", wording.worded("none left")), with_details=True)
+encoded = tauraft.errors.encode(SoldOut("sold-out", wording.worded(t"the TZif data is truncated")), with_details=True)
 print(type(tauraft.errors.decode(encoded)).__name__, bool(Put("a", b"")))
 resource.setrlimit(resource.RLIMIT_NOFILE, before)
 """

@@ -41,7 +41,7 @@ class Gates(FSM, name=GATES, version=1):
         if command.name in self.open:
             return None
         if command.patience == 0:
-            raise WouldWait("would-wait", worded("the gate is closed, and this call does not wait"))
+            raise WouldWait("would-wait", worded(t"the gate is closed, and this call does not wait"))
         ticket = context.wait(PassGate)
         self.waiters[command.name, ticket.revision] = Waiter(ticket, replace(command.who, session=ticket.session))
         return ticket

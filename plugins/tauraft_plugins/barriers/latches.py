@@ -53,10 +53,7 @@ class Latches(FSM, name=LATCHES, version=1):
         if command.patience == 0:
             raise WouldWait(
                 "would-wait",
-                worded(
-                    "the latch needs {latch_left} more countdowns to open, and this call does not wait",
-                    latch_left=latch.left,
-                ),
+                worded(t"the latch needs {latch.left} more countdowns to open, and this call does not wait"),
             )
         ticket = context.wait(AwaitLatch)
         self.latches[command.name] = latch
@@ -91,11 +88,8 @@ class Latches(FSM, name=LATCHES, version=1):
         if latch.count != count:
             raise Mismatch(
                 worded(
-                    "the latch {name!r} exists with a count of {latch_count}, but this call passed {count}; pass "
-                    "the same count, or reset the latch",
-                    name=name,
-                    latch_count=latch.count,
-                    count=count,
+                    t"the latch {name!r} exists with a count of {latch.count}, but this call passed {count}; pass the "
+                    t"same count, or reset the latch"
                 )
             )
         return latch

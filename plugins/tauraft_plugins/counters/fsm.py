@@ -28,10 +28,8 @@ class Counters(FSM, name=COUNTERS, version=1):
             raise Refused(
                 "overflow",
                 worded(
-                    "adding {n} to the counter {counter!r} would overflow a signed 64-bit integer; the counter "
-                    "is unchanged",
-                    counter=command.counter,
-                    n=command.n,
+                    t"adding {command.n} to the counter {command.counter!r} would overflow a signed 64-bit integer; "
+                    t"the counter is unchanged"
                 ),
             )
         if total or context.level < DROPS_ZEROS:
@@ -66,9 +64,8 @@ class Ids(FSM, name=IDS, version=1):
             raise Refused(
                 "overflow",
                 worded(
-                    "reserving {n} more ids of {name!r} would overflow a signed 64-bit integer; none was reserved",
-                    name=command.name,
-                    n=command.n,
+                    t"reserving {command.n} more ids of {command.name!r} would overflow a signed 64-bit integer; none "
+                    t"was reserved"
                 ),
             )
         self.reserved[command.name] = last + command.n

@@ -45,8 +45,7 @@ class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
         if not context.is_held(command.token):
             raise NotHolder(
                 worded(
-                    "the write was refused because fencing token {token} is no longer held; nothing changed",
-                    token=command.token,
+                    t"the write was refused because fencing token {command.token} is no longer held; nothing changed"
                 )
             )
 

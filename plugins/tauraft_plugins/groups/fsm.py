@@ -54,10 +54,8 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
         elif known is not None:
             raise MemberExists(
                 worded(
-                    "the group {group!r} already has a member with the id {id_!r}, which belongs to session {session}",
-                    group=group,
-                    id_=id_,
-                    session=known.owner.session,
+                    t"the group {group!r} already has a member with the id {id_!r}, which belongs to session "
+                    t"{known.owner.session}"
                 )
             )
         owner = replace(command.who, session=context.session)
@@ -127,11 +125,8 @@ class Groups(IssuesTokens, FSM, name=GROUPS, version=1):
         if row is None or (row.token, row.owner.session) != (token, context.session):
             raise NotHolder(
                 worded(
-                    "token {token} does not belong to the current member {id_!r} of the group {group!r}; nothing "
-                    "changed",
-                    token=token,
-                    id_=id_,
-                    group=group,
+                    t"token {token} does not belong to the current member {id_!r} of the group {group!r}; nothing "
+                    t"changed"
                 )
             )
         return row

@@ -172,11 +172,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         hold = self._held_by(name, token, context)
         if hold.is_broken:
             raise NotHolder(
-                worded(
-                    "the lock {name!r} was broken (forcibly released), so token {token} no longer holds it",
-                    name=name,
-                    token=token,
-                )
+                worded(t"the lock {name!r} was broken (forcibly released), so token {token} no longer holds it")
             )
         if hold.request.ttl_ns is None:
             return None
@@ -193,9 +189,8 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         if command.token not in (None, hold.token):
             raise NotHolder(
                 worded(
-                    "the lock {name!r} was not broken, because it now has another holder, with token {hold_token}",
-                    name=command.name,
-                    hold_token=hold.token,
+                    t"the lock {command.name!r} was not broken, because it now has another holder, with token "
+                    t"{hold.token}"
                 )
             )
         if hold.is_broken:
@@ -370,9 +365,9 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         hold = self.holds.get(query.name)
         if hold is None:
             if cooling:
-                ends = worded("it is unavailable during its lock_delay, because its last holder lost it")
+                ends = worded(t"it is unavailable during its lock_delay, because its last holder lost it")
             elif waits:
-                ends = worded("it is reserved for the first waiter, who also needs locks that are not free")
+                ends = worded(t"it is reserved for the first waiter, who also needs locks that are not free")
             else:
                 ends = "nobody holds it"
             return LockExplained(info, None, None, None, 0.0, cooling, ends, waits)
@@ -385,7 +380,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         ends = "ended by " + ", ".join(ways[:-1]) + f" or {ways[-1]}"
         if hold.is_broken:
             ends = worded(
-                "it was broken, and the next waiter gets it when the holder releases it or its ttl or session ends"
+                t"it was broken, and the next waiter gets it when the holder releases it or its ttl or session ends"
             )
         return LockExplained(
             info,
@@ -413,7 +408,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         if self._are_free(names) and (not self.queues or all(self._head(name) is None for name in names)):
             return self._grant(request, context)
         if is_a_try:
-            raise WouldWait("would-wait", worded("the lock is not available, and this call does not wait"))
+            raise WouldWait("would-wait", worded(t"the lock is not available, and this call does not wait"))
         revision = request.ticket.revision
         self.requests[revision] = request
         for name in request.names:
@@ -537,9 +532,9 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
             request.ticket,
             Deadlock(
                 worded(
-                    "deadlock: the holders of the locks {value} are waiting for each other. This was the most "
-                    "recent wait, so it was cancelled; release the locks that you hold, and try again",
-                    value=", ".join(map(repr, cycle)),
+                    t"deadlock: the holders of the locks {', '.join(map(repr, cycle))} are waiting for each other. "
+                    t"This was the most recent wait, so it was cancelled; release the locks that you hold, and try "
+                    t"again"
                 ),
                 cycle=cycle,
             ),
@@ -583,11 +578,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         hold = self.holds.get(name)
         if hold is None or (hold.token, hold.session) != (token, context.session):
             raise NotHolder(
-                worded(
-                    "token {token} does not hold the lock {name!r}, which was released or lost; nothing changed",
-                    token=token,
-                    name=name,
-                )
+                worded(t"token {token} does not hold the lock {name!r}, which was released or lost; nothing changed")
             )
         return hold
 

@@ -97,11 +97,8 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         elif count != command.partitions:
             raise Mismatch(
                 worded(
-                    "the partitioner {name!r} exists with {count} partitions, but this worker passed {partitions}; "
-                    "all workers must pass the same number",
-                    name=name,
-                    count=count,
-                    partitions=command.partitions,
+                    t"the partitioner {name!r} exists with {count} partitions, but this worker passed "
+                    t"{command.partitions}; all workers must pass the same number"
                 )
             )
         worker = context.new_revision()
@@ -143,10 +140,8 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         if found is None or found.owner.session != context.session:
             raise NotHolder(
                 worded(
-                    "worker {worker} has left the partitioner {name!r} or lost its session, so it was not given a "
-                    "partition",
-                    worker=worker,
-                    name=name,
+                    t"worker {worker} has left the partitioner {name!r} or lost its session, so it was not given a "
+                    t"partition"
                 )
             )
         ticket = context.wait(TakePartition)
@@ -156,7 +151,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             return self._grant(name, first[0][2], worker, taker, context)
         if command.patience == 0:
             raise WouldWait(
-                "would-wait", worded("no further partition is available for this worker, and this call does not wait")
+                "would-wait", worded(t"no further partition is available for this worker, and this call does not wait")
             )
         self.takers[name, worker, ticket.revision] = taker
         return ticket
@@ -177,12 +172,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         row = self.assigned.get((command.name, command.partition))
         if row is None or not row.holder or (row.token, row.session) != (command.token, context.session):
             raise NotHolder(
-                worded(
-                    "token {token} no longer holds partition {partition} of {name!r}",
-                    token=command.token,
-                    partition=command.partition,
-                    name=command.name,
-                )
+                worded(t"token {command.token} no longer holds partition {command.partition} of {command.name!r}")
             )
         self._let_go(command.name, command.partition, context)
 
@@ -202,9 +192,8 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
         if command.token in self.callers or row.session != context.session:
             raise NotHolder(
                 worded(
-                    "cannot wait for the partition with token {token} to be reassigned: it belongs to another "
-                    "session, or a call is already waiting",
-                    token=command.token,
+                    t"cannot wait for the partition with token {command.token} to be reassigned: it belongs to another "
+                    t"session, or a call is already waiting"
                 )
             )
         ticket = self.callers[command.token] = context.wait(AwaitCall)
@@ -332,7 +321,7 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
                 del self.takers[key]
                 context.answer(
                     taker.ticket,
-                    NotHolder(worded("the worker left {name!r} while it was waiting for a partition", name=name)),
+                    NotHolder(worded(t"the worker left {name!r} while it was waiting for a partition")),
                 )
             for partition in held.get(worker, ()):
                 self.free[name, self._forget_hold(name, partition, context).target, partition] = None

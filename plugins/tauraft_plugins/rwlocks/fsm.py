@@ -76,17 +76,15 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
         if own == "read":
             raise UpgradeRefused(
                 worded(
-                    "cannot acquire the write lock {name!r}, because this caller holds its read lock (and still "
-                    "does); release the read lock first, or acquire the write lock from the start",
-                    name=command.name,
+                    t"cannot acquire the write lock {command.name!r}, because this caller holds its read lock (and "
+                    t"still does); release the read lock first, or acquire the write lock from the start"
                 )
             )
         if own == "write" and command.patience is None:
             raise Deadlock(
                 worded(
-                    "this caller already holds {name!r} for writing, so this request would wait forever; call "
-                    "downgrade() to turn the write lock into a read lock",
-                    name=command.name,
+                    t"this caller already holds {command.name!r} for writing, so this request would wait forever; call "
+                    t"downgrade() to turn the write lock into a read lock"
                 ),
                 cycle=(command.name,),
             )
@@ -145,10 +143,8 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
         if hold is None or hold.session != context.session:
             raise NotHolder(
                 worded(
-                    "token {token} does not hold the read-write lock {name!r}, which was released or lost; "
-                    "nothing changed",
-                    token=token,
-                    name=name,
+                    t"token {token} does not hold the read-write lock {name!r}, which was released or lost; nothing "
+                    t"changed"
                 )
             )
         return hold

@@ -111,7 +111,7 @@ def _unpack_datetime(value: Any) -> datetime:
     try:
         return _EPOCH + timedelta(microseconds=_unpack_int(value))
     except OverflowError as error:
-        raise CodecError(worded("expected a datetime in the years 1 to 9999")) from error
+        raise CodecError(worded(t"expected a datetime in the years 1 to 9999")) from error
 
 
 def _pack_date(value: Any) -> int:
@@ -206,7 +206,7 @@ _SCALARS: Final[dict[str, tuple[Function, Function]]] = {
 
 def pack_any(value: Any, depth: int = MAX_DEPTH) -> Any:
     if not depth:
-        raise TypeError(worded("a value of type Any must not be nested more than {limit} levels deep", limit=MAX_DEPTH))
+        raise TypeError(worded(t"a value of type Any must not be nested more than {MAX_DEPTH} levels deep"))
     if value is None or type(value) in (bool, float, str, bytes):
         return value
     if type(value) is int:
@@ -220,9 +220,7 @@ def pack_any(value: Any, depth: int = MAX_DEPTH) -> Any:
 
 def unpack_any(value: Any, depth: int = MAX_DEPTH) -> Any:
     if not depth:
-        raise CodecError(
-            worded("a value of type Any must not be nested more than {limit} levels deep", limit=MAX_DEPTH)
-        )
+        raise CodecError(worded(t"a value of type Any must not be nested more than {MAX_DEPTH} levels deep"))
     if type(value) is dict:
         return {name: unpack_any(item, depth - 1) for name, item in value.items()}
     return tuple([unpack_any(item, depth - 1) for item in value]) if type(value) is list else value

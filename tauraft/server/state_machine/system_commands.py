@@ -192,7 +192,7 @@ class SystemCommands:
                 tick = self._registry.encode(Tick())
                 runner.in_own_scope(lambda: state.present.begin(message.whose, message.wall_ns, tick))
             case _:
-                raise InvalidCommand(worded("{message_tag} is not a known system command", message_tag=message.tag))
+                raise InvalidCommand(worded(t"{message.tag} is not a known system command"))
 
     def _note_announced(self, peer_id: str, row: ReplicaRow) -> None:
         self._system.replicas[peer_id] = row

@@ -53,13 +53,10 @@ class Zone(tzinfo):
         counts = _counts(rules, place)
         ut_count, standard_count, leap_count, transition_count, type_count, _ = counts
         if leap_count or ut_count not in (0, type_count) or standard_count not in (0, type_count):
-            raise ValueError(worded("the TZif data has leap seconds, or its indicators do not match its time types"))
+            raise ValueError(worded(t"the TZif data has leap seconds, or its indicators do not match its time types"))
         if transition_count > MAX_TRANSITIONS or not 0 < type_count <= 256:
             raise ValueError(
-                worded(
-                    "the TZif data has an invalid number of time types, or more than {max_transitions} transitions",
-                    max_transitions=MAX_TRANSITIONS,
-                )
+                worded(t"the TZif data has an invalid number of time types, or more than {MAX_TRANSITIONS} transitions")
             )
         place += HEADER.size
         end = place + _size(counts, 8)
@@ -67,20 +64,20 @@ class Zone(tzinfo):
         if footer is None:
             raise ValueError(
                 worded(
-                    "the TZif footer, which has the rule for times after the last transition, is missing or malformed"
+                    t"the TZif footer, which has the rule for times after the last transition, is missing or malformed"
                 )
             )
         self._times = Struct(f">{transition_count}q").unpack_from(rules, place)
         if any(later <= earlier for earlier, later in pairwise((-LATEST_S - 1, *self._times, LATEST_S))):
-            raise ValueError(worded("the transitions in the TZif data are not in ascending order"))
+            raise ValueError(worded(t"the transitions in the TZif data are not in ascending order"))
         place += 8 * transition_count
         types = [
             offset_s for offset_s, _, _ in TYPE.iter_unpack(rules[place + transition_count :][: TYPE.size * type_count])
         ]
         if any(number >= type_count for number in rules[place : place + transition_count]):
-            raise ValueError(worded("a transition in the TZif data refers to a time type that does not exist"))
+            raise ValueError(worded(t"a transition in the TZif data refers to a time type that does not exist"))
         if any(abs(offset_s) >= DAY_S for offset_s in types):
-            raise ValueError(worded("the TZif data has a UTC offset of 24 hours or more"))
+            raise ValueError(worded(t"the TZif data has a UTC offset of 24 hours or more"))
         # The UTC offset before the first transition, and after each transition.
         self._offsets = [types[0], *(types[number] for number in rules[place : place + transition_count])]
         # The local time of each transition, for fold=0 and fold=1. A local time that is skipped or repeated counts as
@@ -129,7 +126,7 @@ class _Yearly:
         if begin:
             self._summer_s = -_clock_s(summer) if summer else self._standard_s + HOUR_S
         if max(abs(self._standard_s), abs(self._summer_s)) >= DAY_S:
-            raise ValueError(worded("the TZif data has a UTC offset of 24 hours or more"))
+            raise ValueError(worded(t"the TZif data has a UTC offset of 24 hours or more"))
 
     def at_wall(self, wall_s: int, year: int, fold: int) -> int:
         choose = min if fold else max
@@ -186,10 +183,10 @@ def _seconds(at: datetime) -> int:
 
 def _counts(rules: bytes, place: int) -> tuple[int, ...]:
     if len(rules) < place + HEADER.size:
-        raise ValueError(worded("the TZif data is truncated"))
+        raise ValueError(worded(t"the TZif data is truncated"))
     magic, version, *counts = HEADER.unpack_from(rules, place)
     if magic != b"TZif" or version not in (b"2", b"3", b"4"):
-        raise ValueError(worded("expected TZif data of version 2 to 4"))
+        raise ValueError(worded(t"expected TZif data of version 2 to 4"))
     return tuple(counts)
 
 

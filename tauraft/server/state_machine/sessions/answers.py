@@ -161,11 +161,7 @@ class Answers:
                 if name == fsm and tag not in tags:
                     self._sessions.to_change(session.id)
                     session.end_wait(sequence)
-                    gone = InvalidCommand(
-                        worded(
-                            "the waiting command {name}/{tag} was cancelled, because {why}", name=name, tag=tag, why=why
-                        )
-                    )
+                    gone = InvalidCommand(worded(t"the waiting command {name}/{tag} was cancelled, because {why}"))
                     self.store(session, sequence, AnswerKind.ERROR, errors.encode(gone), ticket.hash, None)
 
     # The attempts that wait for a command of a detached session.
@@ -244,8 +240,8 @@ def session_lost() -> SessionLost:
     """Return the error for a command whose session no longer exists."""
     return SessionLost(
         worded(
-            "the session has expired or was closed. The command may or may not have taken effect, so check the "
-            "current state before you send it again"
+            t"the session has expired or was closed. The command may or may not have taken effect, so check the "
+            t"current state before you send it again"
         )
     )
 

@@ -72,10 +72,7 @@ class SessionCommands:
         if known is not None:
             if known.hash != hash_ and known.hash:
                 refused = InvalidCommand(
-                    worded(
-                        "this session has already used the sequence number {sequence} for a different command",
-                        sequence=sequence,
-                    )
+                    worded(t"this session has already used the sequence number {sequence} for a different command")
                 )
                 self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, errors.encode(refused)))
             elif isinstance(known, StoredAnswer):
@@ -96,10 +93,9 @@ class SessionCommands:
                 return
             too_many = TooManyOutstanding(
                 worded(
-                    "this session has reached its limit of {commands} unfinished commands or {mib} MiB of "
-                    "unacknowledged answers; nothing changed. Send fewer commands at a time, or request less data",
-                    commands=MAX_OUTSTANDING,
-                    mib=MAX_SESSION_BYTES >> 20,
+                    t"this session has reached its limit of {MAX_OUTSTANDING} unfinished commands or "
+                    t"{MAX_SESSION_BYTES >> 20} MiB of unacknowledged answers; nothing changed. Send fewer commands at "
+                    t"a time, or request less data"
                 )
             )
             self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(too_many), hash_, None)
