@@ -76,8 +76,7 @@ class TauraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         """Count ``hit`` if its window has the capacity, and return whether it was counted."""
         cluster = self._cluster
         if (refused_s := self._refused.get(hit)) is not None:
-            # An authorization hook may allow hits but no queries, and a member of 0.11.0 does not know ``length_ns``.
-            with suppress(tauraft.Refused):
+            with suppress(tauraft.Refused):  # an authorization hook may allow hits but no queries
                 seen = cluster.query(Look(hit.key, hit.kind, hit.length_ns))
                 if seen.refuses(hit, (cluster.now() - refused_s) * DRIFT_MARGIN):
                     return False

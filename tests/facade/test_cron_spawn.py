@@ -427,15 +427,10 @@ def test_a_function_that_an_import_does_not_reach_is_refused(tmp_path, monkeypat
         exec(compile(script.read_text(), script, "exec"), vars(module))
 
 
-@pytest.mark.parametrize("process", ["Spawn", 1])
+@pytest.mark.parametrize("process", ["Spawn", 1, True])
 def test_a_misspelt_option_is_refused(process):
     with pytest.raises(errors.InvalidArgument, match="must be"):
         MemoryCluster().cron("@yearly", name="job", process=process)(print)
-
-
-def test_process_true_is_refused_with_its_replacement():
-    with pytest.raises(errors.InvalidArgument, match=r'lose committed rows\. Use process="spawn"'):
-        MemoryCluster().cron("@yearly", name="job", process=True)(print)
 
 
 def test_a_repeated_error_is_logged_without_its_traceback(application, caplog):

@@ -95,7 +95,7 @@ def test_a_process_that_runs_jobs_sends_its_newer_rules():
 def test_a_process_sends_its_rules_once_the_cluster_accepts_them(monkeypatch):
     def refuse_once():
         monkeypatch.setattr(_blocking_tzdata_updates, "ListZones", ListZones)
-        raise tauraft.InvalidCommand("the cluster is at level 7")
+        raise tauraft.Unavailable("there was no answer in time")
 
     monkeypatch.setattr(_blocking_tzdata_updates, "ListZones", refuse_once)
     monkeypatch.setattr(_blocking_tzdata_updates, "FIRST_RETRY_S", 0.01)

@@ -428,17 +428,6 @@ def test_stats_take_no_revision(cluster: Primitives) -> None:
     assert cluster.queue("q").put(b"y").revision == before + 1
 
 
-def test_stats_come_from_a_command_if_the_member_does_not_know_the_query(
-    cluster: Primitives, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: object) -> None:
-        raise errors.InvalidCommand("unknown message")
-
-    cluster.queue("q").put(b"x")
-    monkeypatch.setattr(type(cluster), "query", refuse)
-    assert counts(cluster) == (1, 0, 0, 0)
-
-
 def test_max_attempts_can_be_declared_without_the_right_to_watch() -> None:
     class OnlyCommands:
         @tauraft.hookimpl

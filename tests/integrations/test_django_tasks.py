@@ -20,7 +20,6 @@ from typing import Any
 import pytest
 
 import tauraft
-from tauraft.server.state_machine import levels
 from tauraft.testing import MemoryCluster
 from tests.polling import wait_until
 
@@ -182,16 +181,14 @@ def test_tasks_run_by_priority_and_only_from_the_workers_queues(backend: Tauraft
     assert done[3:] == [("mail",)]
 
 
-@pytest.mark.parametrize("level", [7, 8])
-def test_run_after_is_a_date_from_level_8_on_and_a_delay_before(
-    level: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+def test_run_after_is_a_date_on_the_wall_clock_of_the_cluster(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(levels, "NEWEST", level)
     monkeypatch.setattr("tauraft_integrations.django.tasks._has_simulated_clock", lambda cluster: False)
     cluster = request.getfixturevalue("backend").cluster
     note.using(run_after=datetime(2023, 11, 14, 22, 31, tzinfo=UTC)).enqueue()  # the cluster's clock shows 22:30
     work()
-    assert done == ([] if level == 8 else [()])
+    assert done == []
     cluster.advance(61)
     work()
     assert done == [()]

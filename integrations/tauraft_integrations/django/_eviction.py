@@ -128,7 +128,7 @@ def _evict(cluster: AnyCluster, needed_bytes: int) -> bool:
     """Evict entries until ``needed_bytes`` more fit below ``STOP_PERCENT``. Return whether any entry was evicted."""
     try:
         chosen, cache_bytes = least_valuable(_entries(cluster.kv), _excess_bytes(cluster.quota(), needed_bytes))
-    except tauraft.Refused as error:  # the members of the previous release cannot list sizes
+    except tauraft.Refused as error:  # an authorization hook may forbid the listing
         logger.warning("the cache could not list its entries to evict some: %s", error)
         return False
     # Another process may have evicted during the listing. If it still does, it deletes the same entries.

@@ -24,7 +24,7 @@ LAST_RETRY_S: Final = 60.0
 
 
 def update_zones(holder: Holder, tasks: Tasks) -> None:
-    """Update the cluster's rules. If it is not ready for that, as during a rolling upgrade, go on in ``tasks``."""
+    """Update the cluster's rules. If that fails, or the cluster is still collecting its zones, go on in ``tasks``."""
     if not _try_update(holder) and not tasks.is_closed:
         tasks.start(_retry, holder, tasks)
 

@@ -70,12 +70,6 @@ def in_process(process: object, holder: object, job: str, function: Callable[...
     """Return ``function``, wrapped as the option ``process`` asks. The job's decorator must call this directly."""
     if not process:
         return function
-    if process is True:
-        raise errors.InvalidArgument(
-            f"job {job!r} has process=True, which was removed because a fork shares the application's database "
-            'connections and can lose committed rows. Use process="spawn", with a function at the top level of a module',
-            option="process",
-        )
     if process != "spawn":
         raise errors.InvalidArgument(f'process must be "spawn" or False, got {process!r:.50}', option="process")
     key = getattr(holder, "namespace", ""), job
