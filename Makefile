@@ -51,9 +51,8 @@ demo: $(READY)
 	@$(BIN)/tauraft demo
 
 # Three workers suit a machine with two cores, because some of the tests mostly wait.
-# Work stealing keeps all workers busy until the end. With a fixed division of the tests, some would finish early.
 test: $(READY)
-	$(BIN)/pytest -n 3 --dist worksteal -q -m "not slow and not soak" $(ARGS)
+	$(BIN)/pytest -n 3 --divide-files -q -m "not slow and not soak" $(ARGS)
 
 soak:
 	$(if $(ARGS),$(error make soak takes no ARGS; to run a part, use $(BIN)/pytest -m soak $(ARGS)))

@@ -52,7 +52,7 @@ COPIED = (
 SILENT = {"bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": "", "bin/cc": "cat >/dev/null"}
 # A call of pytest with any other argument might leave tests out, so it does not count as running a tier.
 WHOLE_RUN = re.compile(
-    r"\.venv/bin/pytest(?: -q| -n \d| --dist \w+| --durations \d+| --junitxml=\S+| -m ([a-z ()]+?))+"
+    r"\.venv/bin/pytest(?: -q| -n \d| --dist \w+| --divide-files| --durations \d+| --junitxml=\S+| -m ([a-z ()]+?))+"
 )
 
 
