@@ -41,18 +41,17 @@ def sql_arguments(
         "parameters": argument_to_wire(tuple(parameters), "parameters"),
         "as_of": to_wire(_check_time_or_revision(as_of, "as_of")),
         "since": to_wire(_check_time_or_revision(since, "since")),
-        "naive_times": True,
+        "naive_times": True,  # tells the member that this client can decode a datetime without a time zone
         "timeout": caller.timeout if timeout_s is None else timeout_s,
         "stale": caller.only_reads or consistency == "stale",
     }
 
 
-def sql_rows(arguments: Mapping[str, Any], answer: Mapping[str, Any]) -> Rows:
-    """Return the rows in the ``answer`` to a call with these ``arguments``."""
-    if arguments["since"] is not None and "since" not in answer:
-        raise errors.Refused("older-members", "the connected member runs an earlier release, which ignores since")
+def sql_rows(answer: Mapping[str, Any]) -> Rows:
+    if "since" not in answer:  # A stale client does not check the cluster level when it starts.
+        raise errors.Refused("older-members", "the connected member runs tauraft 0.11.0 or earlier; upgrade it")
     rows = tuple(row for chunk in answer["chunks"] for row in unpack_rows(chunk))
-    start = answer.get("since"), from_wire(answer.get("since_time"))
+    start = answer["since"], from_wire(answer["since_time"])
     return Rows(tuple(answer["columns"]), rows, answer["applied_index"], tuple(answer["types"]), *start)
 
 

@@ -123,8 +123,3 @@ def unpack_rows(data: bytes) -> list[tuple[Any, ...]]:
     if set(map(type, chain.from_iterable(rows))).isdisjoint((list, dict)):
         return list(map(tuple, rows))
     return [tuple([from_wire(cell) for cell in row]) for row in rows]
-
-
-def without_naive_times(data: bytes) -> bytes:
-    """Convert packed rows for a client of 0.11.0, which cannot decode a datetime without a time zone."""
-    return pack_rows(unpack_rows(data)) if msgpack.packb("naive") in data else data

@@ -69,8 +69,6 @@ def _array(pa: Any, kind: str, values: list[Any]) -> Any:
         values = [None if value is None else Decimal(value) for value in values]
     elif "UUID" in kind:
         values = list(map(_uuids_as_text, values))
-    elif kind == "TIMESTAMP" and any(value is not None and value.tzinfo for value in values):
-        kind = "TIMESTAMP WITH TIME ZONE"  # a member of 0.11.0 reports both types as TIMESTAMP
     if kind.startswith("MAP(") and not kind.endswith("]"):
         return _map(pa, values)
     if decimal := _DECIMAL.fullmatch(kind):

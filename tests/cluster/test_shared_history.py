@@ -76,7 +76,7 @@ def test_the_horizon_passes_a_gap_only_once_every_member_has_reported(nodes):
         shutil.rmtree(folder)
     first, second = nodes.start("a", "b", expect=3)
     first.kv.put("price", "4")
-    with pytest.raises(tauraft.Compacted, match=r"unavailable or must be upgraded .*: \S+ \(c\)$") as caught:
+    with pytest.raises(tauraft.Compacted, match=r"are unavailable: \S+ \(c\)$") as caught:
         first.sql(PRICES)
     assert first.sql(PRICES, since=caught.value.oldest).rows == (("4",),)
     (third,) = nodes.start("c", expect=3)

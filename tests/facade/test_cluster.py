@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -300,21 +299,3 @@ def test_the_consistency_lease_is_refused_with_its_replacement() -> None:
     cluster = Cluster(NAMESPACE, storage="memory", discovery=[], expect=1)
     with cluster, pytest.raises(errors.InvalidArgument, match="must be linearizable or stale, got 'lease'"):
         cluster.kv.get("key", consistency="lease")
-
-
-@pytest.mark.parametrize("value", [False, True])
-def test_lease_reads_is_refused_with_its_upgrade_step_as_argument_variable_or_file_entry(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value: bool
-) -> None:
-    step = "this option no longer exists; delete it, because reads are linearizable"
-    with pytest.raises(errors.InvalidOption, match=f"lease_reads: {step}") as told:
-        Cluster(NAMESPACE, lease_reads=value)
-    assert told.value.option == "lease_reads"
-    monkeypatch.setenv("TAURAFT_LEASE_READS", str(value))
-    with pytest.raises(errors.InvalidOption, match=f"TAURAFT_LEASE_READS: {step}"):
-        Cluster(NAMESPACE)
-    monkeypatch.delenv("TAURAFT_LEASE_READS")
-    monkeypatch.chdir(tmp_path)
-    Path("tauraft.toml").write_text(f"lease_reads = {json.dumps(value)}", encoding="utf-8")
-    with pytest.raises(errors.InvalidOption, match=f"tauraft.toml: lease_reads: {step}"):
-        Cluster(NAMESPACE)

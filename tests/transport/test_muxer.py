@@ -56,7 +56,6 @@ def test_a_release_with_no_protocol_in_common_is_refused_with_the_remedy(caplog,
 @pytest.mark.parametrize(
     ("listener", "agreed"),
     [
-        ([], 1),  # the first release announces no versions
         ([1], 1),
         ([2, 1], 2),
         ([3, 2, 1], 2),

@@ -61,8 +61,6 @@ class Endpoint:
             if name not in self._query_forms:
                 if name in self._body_names:
                     raise invalid(name, "belongs in the JSON body, not in the URL")
-                if name == "details":
-                    continue  # clients of 0.11.0 ask with it for fields that every response has
                 known = ", ".join(self._query_forms)
                 raise invalid(name[:60] or "=", f"is not a query parameter of this route, which has: {known}")
             if name in found:

@@ -5,8 +5,7 @@ muxers (``MUXERS``). Supporting a standard one such as yamux would add a second 
 
 There is one muxer for each protocol version in ``PROTOCOLS``. The listener lists its muxers inside the Noise handshake
 (``handshake.py``), so a man in the middle cannot force a downgrade. The dialler then proposes the newest muxer that
-both sides support. The list is sent on every connection and is never cached. tauraft 0.1.0 sends no list and supports
-only the first muxer.
+both sides support. The list is sent on every connection and is never cached.
 
 A peer with no muxer in common runs another tauraft version, or is not tauraft at all. The node refuses it and logs the
 reason. The node also sends an explanation to the peer instead of libp2p's bare "na" (not available), so that the peer's
@@ -257,9 +256,8 @@ class Muxer:
     # Negotiating the muxer.
 
     async def _propose(self, session: NoiseSession) -> str:
-        spoken = session.remote_muxers or [muxer_of(1)]
         # Propose a muxer even if none is in common, because the refusal lets both sides report the mismatch.
-        muxer = next((one for one in MUXERS if one in spoken), next(iter(MUXERS)))
+        muxer = next((one for one in MUXERS if one in session.remote_muxers), next(iter(MUXERS)))
         await propose(session, muxer)
         if not await is_accepted(session, muxer):
             raise self._refuse(session, session.remote_muxers, f"does not support the protocol {muxer}")

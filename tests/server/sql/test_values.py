@@ -9,14 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import duckdb
-import msgpack
 import pytest
 import trio
 from hypothesis import given, settings, strategies as st
 
 from tauraft.errors import Refused
 from tauraft.fsm.codecs.resolve import schema_of
-from tauraft.protocol.sql_values import pack_rows, unpack_rows, without_naive_times
 from tauraft.server.sql import columns
 from tauraft.server.sql.columns import LARGE_BYTES, any_to_json, describe_table
 from tauraft.server.sql.database import Question
@@ -73,12 +71,6 @@ def test_only_a_time_with_a_zone_is_labelled_as_utc(desk: Desk, expression: str,
 def test_a_results_types_say_which_times_have_a_zone(desk: Desk) -> None:
     result = trio.run(desk.recorder.ask, Question("SELECT now() AS at, at AT TIME ZONE 'UTC' AS local"), 30.0)
     assert (result.columns, result.types) == (("at", "local"), ("TIMESTAMP WITH TIME ZONE", "TIMESTAMP"))
-
-
-def test_a_client_of_the_previous_release_gets_only_times_that_it_can_decode() -> None:
-    packed = pack_rows([([IN_BERLIN], "naive")], keeps_naive=True)
-    assert unpack_rows(packed) == [([IN_BERLIN], "naive")]
-    assert msgpack.unpackb(without_naive_times(packed)) == [[[{"datetime": 1_767_621_600_000_000}], "naive"]]
 
 
 # ---- bytes in the history ----

@@ -11,7 +11,7 @@ import trio
 from tauraft.errors import Compacted, InvalidCommand, NoLeader, TauraftError, Unavailable
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.protocol import FORWARDED
-from tauraft.protocol.sql_values import from_wire, to_wire, without_naive_times
+from tauraft.protocol.sql_values import from_wire, to_wire
 from tauraft.server.administration.forwarding import NO_ANSWER
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.past.survey import ANSWER_TIMEOUT_S, Reports, Survey
@@ -47,11 +47,13 @@ class Queries:
         """
         seconds = float(arguments.get("timeout") or SQL_TIMEOUT_S)
         question = _question_in(arguments)
+        if not arguments.get("naive_times"):
+            raise InvalidCommand("a client of tauraft 0.11.0 or earlier cannot read this member's results; upgrade it")
         if not arguments.get("stale"):
             await self._catch_up(seconds)
         self._machine.must_have_rows()
         try:
-            return await self._run_here(question, arguments, seconds)
+            return await self._run_here(question, seconds)
         except Compacted as error:
             if FORWARDED in arguments:
                 raise
@@ -69,10 +71,7 @@ class Queries:
             except Compacted as error:
                 refusal = error
         if reports.silent and reports.own.start > reports.horizon:
-            text = (
-                f"{refusal}. These members may have more, but are unavailable or must be upgraded before they can share "
-                f"their history: {', '.join(reports.silent)}"
-            )
+            text = f"{refusal}. These members may have more, but are unavailable: {', '.join(reports.silent)}"
             raise Compacted(text, oldest=refusal.oldest, oldest_us=refusal.oldest_us)
         raise refusal
 
@@ -85,14 +84,12 @@ class Queries:
         behind = machine.state.lanes.behind(machine.state.wall_ns, machine.state.data_ns)
         await wait_for_timers(self._machine, self._intake, behind, waited.deadline - trio.current_time())
 
-    async def _run_here(
-        self, question: Question, arguments: dict[str, Any], seconds: float, *, moves_horizon: bool = False
-    ) -> dict[str, Any]:
+    async def _run_here(self, question: Question, seconds: float, *, moves_horizon: bool = False) -> dict[str, Any]:
         told = await self._recorder.ask(question, seconds, moves_horizon=moves_horizon)
         return {
             "columns": list(told.columns),
             "types": list(told.types),
-            "chunks": list(told.chunks if arguments.get("naive_times") else map(without_naive_times, told.chunks)),
+            "chunks": list(told.chunks),
             "applied_index": told.index,
             "since": told.since,
             "since_time": to_wire(told.since_time),
@@ -103,7 +100,7 @@ class Queries:
     ) -> Any:
         keeps_most = not reports.silent and all(one.capacity <= reports.own.capacity for one in reports.others.values())
         try:
-            return await self._run_here(question, arguments, seconds, moves_horizon=keeps_most)
+            return await self._run_here(question, seconds, moves_horizon=keeps_most)
         except Compacted as error:
             refusal: TauraftError = error
         forwarded = {**arguments, "horizon": question.horizon, FORWARDED: True}
