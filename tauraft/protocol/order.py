@@ -1,8 +1,6 @@
 """Defines how a command names its *predecessor*, an earlier command of its session that must run first (SAFETY 82).
 
-The list ``Submit.kept`` then ends with ``FOLLOWS`` and the predecessor's sequence number. Every tauraft version passes
-that list on unchanged, so the formats of messages and log entries stay the same. State machines check the predecessor
-from cluster level 5 on, and clients name one only when they know that the cluster has that level.
+The list ``Submit.kept`` then ends with ``FOLLOWS`` and the predecessor's sequence number.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ def test_an_unrelated_cluster_gets_no_commands_of_the_session() -> None:
     assert [type(message) for message in link.sent] == [Attach]
 
 
-@pytest.mark.parametrize(("cluster", "payloads"), [(OLD, [b"ack"]), (NEW, [b"job", b"put"])])
+@pytest.mark.parametrize(("cluster", "payloads"), [(OLD, [b"ack", b"put"]), (NEW, [b"job", b"put"])])
 def test_a_repeated_acknowledgement_is_sent_only_to_the_cluster_that_issued_its_token(cluster, payloads) -> None:
     client = Client()
     lost, client.session = client.session, Session(ttl_ns=10 * S, clock=lambda: client.now, random_bytes=bytes)

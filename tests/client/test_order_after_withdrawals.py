@@ -108,7 +108,7 @@ def test_a_query_does_not_wait_for_commands_that_came_after_it() -> None:
     class Link:
         send = sent.append
 
-    order = Order(lambda: 0)
+    order = Order()
     requests = Requests(lambda: False, order.must_wait)
     requests.link_up(Link())  # type: ignore[arg-type]
     before, later = (Submission(b"", False, 0, NEVER, None) for _ in range(2))

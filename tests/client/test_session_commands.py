@@ -6,9 +6,8 @@ import pytest
 
 from tauraft import errors
 from tauraft.client.session import GRACE_NS
-from tauraft.fsm.packing import pack_bytes
 from tauraft.limits import SECOND_NS
-from tauraft.protocol import AnswerKind, Ask, Call, KeepAlive, Moved, Response, Submit, Withdraw
+from tauraft.protocol import AnswerKind, Ask, KeepAlive, Moved, Response, Submit, Withdraw
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
 from tests.client.manual_session import TTL_NS, ManualSession
 from tests.counting import lines_of
@@ -83,24 +82,24 @@ def test_an_answer_is_acknowledged_although_the_engine_always_has_posted_calls()
     assert payloads(client) == [b"put", ACKNOWLEDGEMENT]
 
 
-def behind_background_commands(count: int, *, checks_order: bool) -> ManualSession:
-    """Submit a command behind ``count`` unanswered ones, and then report whether the cluster checks the order."""
+def behind_background_commands(count: int) -> ManualSession:
     client = ManualSession().open()
     for number in range(count):
         client.submit(b"background %d" % number, is_unwatched=True)
     client.submit(b"later", timeout_ns=SECOND_NS)
-    [question] = client.sent(Call)
-    client.session.received(Response(question.request, 0, pack_bytes(checks_order)))
     return client
 
 
-def test_a_held_back_command_is_sent_as_soon_as_the_cluster_is_known_to_check_the_order() -> None:
-    assert payloads(behind_background_commands(1, checks_order=True)) == [b"background 0", b"later"]
+def test_a_command_is_sent_at_once_behind_a_background_command() -> None:
+    assert payloads(behind_background_commands(1)) == [b"background 0", b"later"]
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_timeout_behind_background_commands_names_them_as_the_cause(count: int) -> None:
-    client = behind_background_commands(count, checks_order=False)
+def test_a_timeout_behind_background_commands_names_them_as_the_cause(
+    count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft.client.order.MAX_AHEAD", 0)
+    client = behind_background_commands(count)
     client.advance(SECOND_NS)
     [error] = client.errors
     assert isinstance(error, errors.Unavailable) and "wait for earlier background commands" in str(error)

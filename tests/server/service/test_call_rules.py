@@ -139,12 +139,10 @@ def test_the_argument_stale_affects_only_linearizable_reads(
     assert (is_relayed(method, arguments), is_linearizable_read(method, arguments)) == (relayed, linearizable)
 
 
-@pytest.mark.parametrize(("level", "checks"), [(4, False), (5, True), (6, True)])
 @pytest.mark.virtual_clock
-async def test_a_replica_reports_that_it_checks_the_order_from_level_5_on(level: int, checks: bool) -> None:
+async def test_a_replica_tells_a_client_of_0_12_that_it_checks_the_order() -> None:
     async with world() as here:
-        here.replica.machine.state.level = level
         heard = Heard()
         here.service.connect_local(heard).send(Call(1, CHECKS_ORDER, {}))
         await trio.sleep(0.01)
-        assert heard.messages == [Response(1, 0, pack_bytes(checks))]
+        assert heard.messages == [Response(1, 0, pack_bytes(True))]

@@ -15,7 +15,6 @@ import trio
 
 from tauraft.commands import CheckHold, Put
 from tauraft.facade.cluster import AsyncClient
-from tauraft.server.state_machine import levels
 from tauraft_primitives.kv.transaction import Transaction
 from tests.simulator.chaos.dense.scene import Subject
 
@@ -73,12 +72,6 @@ class Order(Subject):
             found = None if entry is None else entry.value
             is_ordered, otherwise = found == expected, f"a submit_soon was overtaken: {name} is {found!r}"
         self.require(is_ordered or not session or cluster.session.id != session, otherwise)
-
-
-class OrderInClient(Order):
-    """The same run in a cluster that does not check predecessors, as in the moment before its level rises."""
-
-    level = levels.CHECKS_ORDER - 1
 
 
 async def _write(

@@ -29,7 +29,7 @@ from tests.simulator.chaos.dense.locks import Locks, RwLocks, Semaphores
 from tests.simulator.chaos.dense.lost_blocks import LostBlocks
 from tests.simulator.chaos.dense.methods import required_methods
 from tests.simulator.chaos.dense.once import Once
-from tests.simulator.chaos.dense.order import Order, OrderInClient
+from tests.simulator.chaos.dense.order import Order
 from tests.simulator.chaos.dense.queues import Queues
 from tests.simulator.chaos.dense.reads import Reads
 from tests.simulator.chaos.dense.scene import Scene, Subject, tolerating_faults
@@ -64,7 +64,6 @@ SUBJECTS: Final[dict[str, type[Subject]]] = {
     "barriers": Barriers,
     "lost-blocks": LostBlocks,
     "order": Order,
-    "order-in-client": OrderInClient,
 }
 PROGRAMS: Final = 4
 TASKS: Final = 2  # in each program
