@@ -18,8 +18,8 @@ import msgpack
 
 from tauraft.util.names import SYSTEM
 
-# The payload of a command that only carries acknowledgements: an empty ``system.Transaction``. Every tauraft version
-# can apply it at every cluster level, and it changes no row and takes no revision.
+# The payload of a command that only carries acknowledgements: an empty ``system.Transaction``. It changes no
+# row and takes no revision.
 ACKNOWLEDGEMENT: Final[bytes] = msgpack.packb([SYSTEM, "Transaction", {"commands": []}])
 ACKNOWLEDGEMENT_ANSWER: Final[bytes] = msgpack.packb([])
 

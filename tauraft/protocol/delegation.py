@@ -3,7 +3,7 @@
 The gateway sends these messages in its own session, which must have been opened with a member's key. Each message
 includes the caller's peer id and rank (privilege level), and all permission checks use the caller's identity instead of
 the gateway's. A caller's own session is *detached*, which means that it is not tied to a connection
-(docs/internals/detached-sessions.md). The commands need cluster level 3.
+(docs/internals/detached-sessions.md).
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class AuthorizeFor(Query[None], fsm=SYSTEM, level=3):
 class CheckToken(Query[bool], fsm=SYSTEM, level=4):
     """Fails with ``Refused`` if the caller's API token is revoked, or if the caller may no longer send commands.
 
-    The answer says whether the cluster's level allows revocations, and therefore the ``token_id`` of other messages.
+    The answer is always True, because a gateway of 0.12.0 decodes it as a bool.
     """
 
     peer_id: str
@@ -140,7 +140,7 @@ class Attempt(Command[None], fsm=SYSTEM, level=3):
     - ``granted`` is that command, encoded.
     - ``revision`` is the revision at which that command first ran.
     - ``request`` is the key under which the caller's request id is stored, or empty if there is no id.
-    - ``line`` is the line in which the caller keeps its place if the grant is undone, or empty (cluster level 4).
+    - ``line`` is the line in which the caller keeps its place if the grant is undone, or empty.
     """
 
     session: int

@@ -55,7 +55,7 @@ class ListSessions(Query[SessionsPage], fsm=SYSTEM, level=4, by_operator=True):
 class RevokeSession(Command[SessionInfo | None], fsm=SYSTEM, level=4, by_operator=True):
     """Revokes a session, which then ends at its current deadline. The answer is None if the session does not exist.
 
-    The command is idempotent. It requires cluster level 4, and cannot be part of a transaction.
+    The command is idempotent. It cannot be part of a transaction.
     """
 
     session: int

@@ -1,4 +1,4 @@
-"""Checks that clients, handles, integrations and commands assume the lowest cluster level at which programs run.
+"""Checks that clients, handles, services, integrations and commands assume the lowest cluster level that is served.
 
 Lower levels exist only while a log is applied (docs/internals/releases.md), so a fallback for one would be dead code. A
 cluster can stay at any higher level during an upgrade, so a check that tells two such levels apart is allowed.
@@ -25,7 +25,10 @@ from tauraft.server.state_machine import levels
 ROOT = Path(__file__).parents[2]
 # For each folder on the import path, the modules that talk to a running cluster.
 CALLERS = {
-    "": [f"tauraft/{package}/**/*.py" for package in ("client", "facade", "handle", "holds", "cli", "http", "console")],
+    "": [
+        f"tauraft/{package}/**/*.py"
+        for package in ("client", "facade", "handle", "holds", "cli", "http", "console", "transport", "server/service")
+    ],
     "primitives": ["**/*.py"],
     "integrations": ["**/*.py"],
     "plugins": ["**/*cli.py", "**/*routes.py", "**/*page*.py", "**/doctor.py", "*/cron/crontab/*.py"],
