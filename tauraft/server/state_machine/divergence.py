@@ -25,8 +25,8 @@ If only the system's part differs:
   suspended: that plugin may have caused the difference, so the leader's digest is taken to be correct.
 
 Below cluster level 4, healthy replicas can get different digests, because they count rewritten rows by object identity
-and compare the text of errors (SAFETY 53). A replica must still compute its digests as released versions do. But it
-marks a checkpoint that either cause may have affected as *doubtful*, and neither reports it unasked nor acts on it.
+and compare the text of errors (SAFETY 53). A replica therefore marks each checkpoint that covers such an entry as
+*doubtful*, and neither reports it unasked nor acts on it. A real difference in the rows shows in a later checkpoint.
 
 This module does no I/O: the replica passes in reports and acts on the verdicts. Digests are sums over rows
 (``fsm.tables``), so a checkpoint only has to hash the rows that changed since the last one.
@@ -68,8 +68,6 @@ class Checkpoints:
         self._taken: OrderedDict[Index, tuple[bytes, bytes, bool]] = OrderedDict()
         self._second = 0
         self._rows = 0
-        # Below level 4, another replica's count may be this much lower or higher than ``_rows``.
-        self._fewer_rows = self._more_rows = 0
         self._may_be_misaligned = False  # whether other replicas may take this second's checkpoints at other entries
         self._is_doubtful = False  # whether the next checkpoint is doubtful
         self._is_aligned = True
@@ -78,42 +76,24 @@ class Checkpoints:
     def answered(self, fsm: str, data: bytes) -> None:
         self.answers[fsm] = crc32(data, self.answers.get(fsm, 0))
 
-    def doubt(self) -> None:
-        """Mark the next checkpoint as doubtful, because a healthy replica may have given a different answer."""
-        self._is_doubtful = True
-
-    def count_by_identity(self, rewritten_rows: int, copied_rows: int) -> None:
-        """Count the rows that an entry wrote without changing them. Call this before ``is_due``, below level 4 only.
-
-        Released versions count the ``copied_rows``, which were replaced with another object. On another replica, that
-        may be true of any of the ``rewritten_rows``.
-        """
-        self._rows += copied_rows
-        self._fewer_rows += copied_rows
-        self._more_rows += rewritten_rows - copied_rows
-
-    def is_due(self, now_ns: int, rows: int) -> bool:
+    def is_due(self, now_ns: int, rows: int, is_doubtful: bool = False) -> bool:
         """Return whether to take a checkpoint (a set of state digests) after the log entry that was just applied.
 
         ``rows`` is the number of rows that the entry changed. Each call adds it to a running total. The result is the
-        same on every replica.
+        same on every replica, unless the entry ``is_doubtful``, as those below level 4 are.
         """
         self._rows += rows
+        # Even a new second's checkpoint covers the answers since the last one, which others may have taken elsewhere.
+        self._is_doubtful = self._may_be_misaligned = self._may_be_misaligned or is_doubtful
         second = now_ns // SECOND_NS
         if second != self._second:
-            self._second = second
-            self._rows = self._fewer_rows = self._more_rows = 0
-            # This checkpoint covers the answers since the last one, which others may have taken at another entry.
-            self._is_doubtful |= self._may_be_misaligned
-            self._may_be_misaligned = False
+            self._second, self._rows, self._may_be_misaligned = second, 0, is_doubtful
             if not self._is_aligned:
-                self._is_aligned, self._is_doubtful, self.answers = True, False, {}
+                self._is_aligned, self.answers = True, {}
                 return False
             return True
-        if self._rows - self._fewer_rows < ROWS_BETWEEN <= self._rows + self._more_rows:
-            self._may_be_misaligned = True
         if self._rows >= ROWS_BETWEEN:
-            self._rows = self._fewer_rows = self._more_rows = 0
+            self._rows = 0
             return self._is_aligned
         return False
 
@@ -130,8 +110,8 @@ class Checkpoints:
 
     def add(self, index: Index, parts: Parts) -> None:
         packed = pack_parts(parts)
-        self._taken[index] = digest_of(packed), packed, self._is_doubtful or self._may_be_misaligned
-        self._is_doubtful, self.answers = False, {}
+        self._taken[index] = digest_of(packed), packed, self._is_doubtful
+        self.answers = {}
         if len(self._taken) > MAX_CHECKPOINTS:
             self._taken.popitem(last=False)
 

@@ -111,8 +111,6 @@ class Answers:
 
     def add_to_checksum(self, fsm: str, kind: AnswerKind, data: bytes) -> None:
         if kind is AnswerKind.ERROR:
-            if self._state.level < levels.IGNORES_ERROR_TEXTS and stored_errors.may_depend_on_python(data):
-                self.checkpoints.doubt()
             data = stored_errors.compared_part(data, self._state.level)
         self.checkpoints.answered(fsm, data)
 

@@ -38,15 +38,6 @@ def compared_part(data: bytes, level: int) -> bytes:
     return packed
 
 
-def may_depend_on_python(data: bytes) -> bool:
-    """Return whether another Python version may have written a different message.
-
-    ``repr`` escapes the characters that are missing from its interpreter's Unicode tables, and keeps the others.
-    """
-    message: str = msgpack.unpackb(data)[1]
-    return not message.isascii() or "\\u" in message or "\\U" in message
-
-
 def counted_bytes(data: bytes) -> int:
     """Return how many bytes an error counts towards a limit. The result does not depend on its text."""
     code, _, outcome, attributes = msgpack.unpackb(data)

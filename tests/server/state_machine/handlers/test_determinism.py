@@ -74,19 +74,13 @@ def reports(replica: Harness, session: SessionOf, commands: list[Report]) -> lis
     return list(found.items())
 
 
-@pytest.mark.parametrize("level", [1, 3, 4])
+@pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("hosts", [ROWS_BETWEEN // 2, ROWS_BETWEEN])
 def test_a_restarted_replica_reports_the_same_checkpoints_after_rows_are_rewritten(level: int, hosts: int) -> None:
     commands = [Report(ROWS_BETWEEN // 2), Report(hosts), Report(0)]
     replayed, restarted = (reports(replica, session, commands) for replica, session in fleets(level))
     assert replayed == restarted
-    assert len(replayed) == (2 if level >= 4 else 1)
-
-
-def test_below_level_4_a_few_rewritten_rows_do_not_make_a_checkpoint_doubtful() -> None:
-    replayed, restarted = (reports(replica, session, [Report(10)]) for replica, session in fleets(3))
-    assert replayed == restarted
-    assert len(replayed) == 2
+    assert len(replayed) == (2 if level >= 4 else 0)
 
 
 @pytest.mark.parametrize(("level", "expected"), [(3, [False, True]), (4, [False, False])])

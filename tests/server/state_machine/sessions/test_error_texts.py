@@ -223,17 +223,10 @@ def test_the_recursion_limit_does_not_decide_whether_an_error_can_be_encoded() -
     assert errors.decode(data).code == "sold-out"
 
 
-@pytest.mark.parametrize(
-    ("text", "is_reported"), [("'anna'", True), ("'anna\U0001fa77'", False), (r"'anna\U0001fa77'", False)]
-)
-@pytest.mark.parametrize("raises_level", [False, True])
-def test_below_level_4_a_checkpoint_is_not_reported_if_its_errors_may_depend_on_unicode_tables(
-    text: str, is_reported: bool, raises_level: bool
-) -> None:
-    replica, session = shop(text, level=3)
+def test_a_checkpoint_is_not_reported_if_it_covers_the_text_of_an_error() -> None:
+    replica, session = shop("'anna\U0001fa77'", level=3)  # how `repr` shows this depends on the Python version
     session.run(Buy())
-    if raises_level:
-        replica.raise_level(4)
-    for expected in (is_reported, True):
+    replica.raise_level(4)
+    for expected in (False, True):
         replica.advance(1)
         assert (replica.machine.answers.checkpoints.answer(0)[0] == replica.machine.applied_index) is expected
