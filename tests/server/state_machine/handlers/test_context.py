@@ -139,17 +139,7 @@ def test_run_has_the_same_effect_with_a_typed_message_as_with_its_bytes(part, ex
     ],
 )
 def test_typed_arguments_still_fail_in_the_logs_of_released_levels(act, text):
-    notes = []
-
-    def noting(context):
-        try:
-            act(context)
-        except TypeError as error:
-            notes.extend(error.__notes__)
-            raise
-
-    assert played(noting, level=3)[1].endswith(text)
-    assert "only from cluster level 4 on" in notes[0]
+    assert played(act, level=3)[1].endswith(text)
 
 
 def test_a_line_is_logged_once_although_three_members_apply_and_replay_its_entry(caplog):

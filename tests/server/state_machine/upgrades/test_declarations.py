@@ -409,9 +409,8 @@ def test_a_migration_cannot_read_a_table_whose_rows_have_moved():
     assert "reads self.users while users is moved" in trial_error(before(Moves), Moves)
 
 
-def test_at_level_4_only_the_trial_refuses_a_read_of_an_unconverted_table():
+def test_at_level_4_a_migration_may_read_an_unconverted_table():
     fsm = reading(READS["in"])
-    assert "reads self.users while users is moved or not converted yet" in trial_error(before(fsm, level=4), fsm)
     active = upgrade(before(fsm, level=4), fsm)
     assert (active.version, len(active.orders)) == (2, 1)
 

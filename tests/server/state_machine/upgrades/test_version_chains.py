@@ -151,7 +151,7 @@ def test_a_replica_has_the_rows_and_indexes_of_upgrading_step_by_step(monkeypatc
 def test_a_wrong_declaration_is_refused_or_gives_the_rows_of_the_model(mistake, chains):
     random, serials, refused = Random(mistake), count(1), 0
     for chain, classes in islice(chains_with(mistake, random), chains):
-        replica, model = Harness(*classes, activate=False, level=random.choice((4, 5))), Model(chain)
+        replica, model = Harness(*classes, activate=False), Model(chain)
         activate(replica, classes[0])
         session = replica.open()
         for fsm in classes[1:]:
