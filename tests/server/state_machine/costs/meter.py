@@ -38,7 +38,7 @@ class Meter(Harness):
         self.machine.runner.monitor.observer = self
         self.machine.diagnostics.on_plugin_error = self.errors.append
         # A checkpoint hashes the rows that earlier commands have changed, so it is no cost of the current one.
-        self.machine.answers.checkpoints.is_due = lambda now_ns, changed_rows: False  # type: ignore[method-assign]
+        self.machine.answers.checkpoints.is_due = lambda *entry: False  # type: ignore[method-assign]
 
     def entering(self, handler: Handler) -> None:
         if self.costs is not None:
