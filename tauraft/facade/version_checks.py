@@ -1,4 +1,4 @@
-"""Warns when the cluster runs an older version of a plugin than the program expects, and says if its level is too low.
+"""Warns when the cluster runs an older version of a plugin than the program expects.
 
 A program expects the newest version that its node has loaded, and the version through whose class it creates a message.
 An older version accepts every message that it shares with that one, so no error would show the difference. The replica
@@ -16,14 +16,11 @@ from tauraft.errors import TauraftError
 from tauraft.fsm.codecs.caller_types import Types
 from tauraft.fsm.methods import named_versions
 from tauraft.fsm.packing import unpack_bytes
-from tauraft.limits import LOWEST_LEVEL
-from tauraft.protocol.calls import PLUGIN_VERSION, UPGRADE_STEP, VersionStanding
+from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
 from tauraft.util.logs import get_logger
 
 SWITCH_WAIT_S: Final = 3.0  # This is enough for a small plugin, and leaves time within a supervisor's own timeout.
 SWITCH_POLL_S: Final = 0.02
-LEVEL_WAIT_S: Final = 40.0  # With any preset, this covers the leader's wait for silent members (SAFETY 27).
-LEVEL_POLL_S: Final = 0.1
 MIN_ANSWER_S: Final = 0.25  # The node gets this long to answer even after the wait, so that the warning is not lost.
 
 _log: Final = get_logger("tauraft.plugins")
@@ -31,16 +28,6 @@ _log: Final = get_logger("tauraft.plugins")
 
 def standing_of(answer: Sequence[Any]) -> VersionStanding:
     return VersionStanding(*answer[: len(VersionStanding._fields)])  # A later release may add fields.
-
-
-def obstacle_in(standing: VersionStanding) -> str:
-    """Return why a program may not start yet, according to the standing of the cluster level, or "" if it may."""
-    if standing.obstacle is None and 0 < standing.active < LOWEST_LEVEL:
-        return (
-            f"the cluster is at level {standing.active}, and `tauraft status` names the members that keep it there. "
-            f"{UPGRADE_STEP}"
-        )
-    return standing.obstacle or ""
 
 
 def is_behind(standing: VersionStanding, expected: int) -> bool:

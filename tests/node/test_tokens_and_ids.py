@@ -1,17 +1,14 @@
 """Fencing tokens and ids keep growing across restores and recoveries."""
 
-import logging
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
 import pytest
-from click.testing import CliRunner
 
-from tauraft.cli.main import root
 from tauraft.engine.engine import SystemClock
-from tests.node.single_host import NAMESPACE, Host
+from tests.node.single_host import Host
 from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("old_levels")]
@@ -66,12 +63,10 @@ def test_an_operator_can_name_the_highest_token_and_keep_the_ids_small(backup, t
     assert token > 10**17 and (order, later) == (11, 1)
 
 
-def test_ids_jump_after_a_recovery_only_once_the_cluster_level_rises(tmp_path):
+def test_ids_jump_after_a_recovery_of_data_from_below_level_3(tmp_path):
     host = Host(tmp_path / "old")
     host.issue(max_level=2)
-    (warning,) = host.begin_anew("recover", "--yes")["warnings"]
-    assert "max_level" in warning
-    assert host.issue(max_level=2)[1] == 1_001, "a log below level 3 must give the same ids as before"
+    assert host.begin_anew("recover", "--yes")["warnings"] == []
     assert host.issue()[1] > 10**15
 
 
@@ -97,10 +92,9 @@ def test_a_long_wait_for_a_lock_logs_the_hold_off_and_its_remaining_time(host, b
     )
 
 
-def test_below_level_4_recover_itself_waits_out_the_hold_off(tmp_path, monkeypatch):
-    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the command prints no log if pytest has set one up
+def test_a_recovery_of_data_from_below_level_4_has_a_hold_off(tmp_path):
     host = Host(tmp_path / "old")
     host.issue(max_level=3)
-    words = ["-n", NAMESPACE, "--data-dir", host.data_dir, "recover", "--yes", "--hold-off", "0.01"]
-    result = CliRunner().invoke(root, words)
-    assert result.exit_code == 0 and "waiting 0.01 s" in result.stderr and "grants no lock" not in result.stdout
+    assert host.run("recover", "--yes", "--hold-off", 600)["hold_off_s"] == 600
+    with host.open() as cluster:
+        assert cluster.lock("ledger").try_acquire() is None

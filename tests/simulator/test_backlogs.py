@@ -13,7 +13,6 @@ from tauraft.errors import PluginSuspended
 from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import Resume, Suspend
-from tauraft.server.administration import report
 from tauraft.server.replica.proposing import pacing
 from tauraft.server.state_machine import AT_ONCE, TOO_MANY_TIMERS, levels
 from tauraft.simulator.clock import SimulatedClock
@@ -91,10 +90,9 @@ def _moving_clock(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(SimulatedClock, name, lambda clock, read=read: read(clock) + next(passed_ns))
 
 
-def play(story: Callable[[World, SimulatedClient], Awaitable[None]], level: int = levels.NEWEST) -> None:
+def play(story: Callable[[World, SimulatedClient], Awaitable[None]]) -> None:
     async def begin(world: World) -> None:
         world.plugins, world.snapshot_commands = [Crowd, Bystander], 100_000
-        world.nodes[0].newest_level = level
         world.start_all()
         await world.wait_for_leader()
         async with world.client(ttl_s=600) as client:
@@ -160,22 +158,7 @@ def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
         assert 0 < len(machine_of(world).state.fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
         assert not suspended(world)
 
-    play(story, levels.CATCHES_UP)
-
-
-@pytest.mark.slow
-def test_a_plugin_that_replays_a_gap_is_suspended_only_if_the_present_does_not_stop_it() -> None:
-    async def story(world: World, client: SimulatedClient) -> None:
-        await client.submit(Crowd.meter(2 * AT_ONCE, world.nodes[0].clock.wall_ns() + 60 * SECOND_NS))
-        world.nodes[0].slow_disk(lambda: SYNC_S)
-        await gaps.step(world, 1_000 * gaps.HOUR_S)
-        await trio.sleep(10)
-        assert machine_of(world).state.present.of(Crowd.fsm_name)
-        assert not suspended(world)
-        await trio.sleep(10)
-        assert suspended(world) == {Crowd.fsm_name}
-
-    play(story, levels.CATCHES_UP)
+    play(story)
 
 
 @pytest.mark.slow
@@ -198,8 +181,7 @@ async def overload_cron(world: World, client: SimulatedClient, count: int) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [levels.CATCHES_UP - 1, levels.CATCHES_UP, levels.NEWEST])
-def test_a_bundled_plugin_that_is_behind_is_not_suspended(level: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_bundled_plugin_that_is_behind_is_not_suspended(caplog: pytest.LogCaptureFixture) -> None:
     async def story(world: World, client: SimulatedClient) -> None:
         await overload_cron(world, client, 12 * AT_ONCE)
         for _ in range(25):
@@ -207,24 +189,11 @@ def test_a_bundled_plugin_that_is_behind_is_not_suspended(level: int, caplog: py
                 await client.submit(cron.Delete("absent"))
             await trio.sleep(1)
         behind_s = (world.nodes[0].clock.wall_ns() - machine_of(world).state.present_ns) / SECOND_NS
-        assert (behind_s < 12) == (level >= levels.CATCHES_UP)
+        assert behind_s < 12
         assert not suspended(world)
 
-    play(story, level)
+    play(story)
     assert caplog.text.count("plugin tauraft.cron is behind") == 1
-
-
-@pytest.mark.slow
-def test_a_plugin_whose_timers_fit_into_one_entry_is_not_blamed_for_a_replay() -> None:
-    async def story(world: World, client: SimulatedClient) -> None:
-        await client.submit(Bystander.set(AT_ONCE - 10, SECOND_NS, "wall", True))
-        await overload_cron(world, client, 20)
-        await gaps.step(world, gaps.HOUR_S)
-        await call_for(client, Bystander, 12)
-        assert machine_of(world).state.wall_ns < world.nodes[0].clock.wall_ns() - 60 * SECOND_NS
-        assert not suspended(world)
-
-    play(story, levels.CATCHES_UP - 1)
 
 
 def test_a_leader_resumes_only_a_bundled_plugin_that_was_suspended_for_a_backlog() -> None:
@@ -237,7 +206,7 @@ def test_a_leader_resumes_only_a_bundled_plugin_that_was_suspended_for_a_backlog
         await trio.sleep(2)
         assert suspended(world) == {Crowd.fsm_name, "tauraft.kv"}
 
-    play(story, levels.CATCHES_UP - 1)
+    play(story)
 
 
 @pytest.mark.parametrize(("level", "order"), [(levels.RESUMES_IN_ORDER - 1, [0, 1, 2]), (levels.NEWEST, [2, 1, 0])])
@@ -251,15 +220,3 @@ def test_the_timers_of_a_resumed_plugin_fire_in_their_order(level: int, order: l
     replica.system(Resume(Crowd.fsm_name))
     replica.advance(0)
     assert list(replica.fsm(Crowd).rung.values()) == order
-
-
-def test_a_member_names_the_way_out_while_an_older_leader_keeps_cron_suspended() -> None:
-    async def story(world: World, client: SimulatedClient) -> None:
-        replica = world.nodes[0].replica
-        replica.maintenance.upkeep._due_resumptions = list
-        replica.proposer.propose_first(Suspend(cron.CRON, 1, TOO_MANY_TIMERS))
-        with pytest.raises(PluginSuspended, match=r"0\.11\.0 or later leads, or `tauraft resume-plugin tauraft\.cron`"):
-            await client.submit(cron.Delete("absent"))
-        assert any("0.11.0 or later, which resumes it" in warning for warning in report.warnings(replica))
-
-    play(story, levels.CATCHES_UP - 1)

@@ -35,6 +35,7 @@ def test_random_deployments_change_nothing_that_was_acknowledged(seed: int) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("old_levels")
 def test_the_run_fails_if_every_member_runs_the_handlers() -> None:
     with pytest.raises(SeedFailed, match=r"Changed\(|has stopped serving|has suspended the plugin|Diverged"):
         play_edits(0, edits=["handler"], newest_level=levels.LOGS_EFFECTS - 1)

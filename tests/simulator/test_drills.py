@@ -15,7 +15,6 @@ from tauraft.node.backups.folder import SILENCE_S, BackupFolder
 from tauraft.node.backups.ownership import Standing
 from tauraft.node.backups.resuming import FolderChecks
 from tauraft.node.formation_records import FolderRecord, LogEnd, LogSummary, UncheckedRecovery
-from tauraft.server.state_machine import levels
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tests.simulator.chaos.drills import copy_of
@@ -200,17 +199,15 @@ async def test_the_replacement_of_a_recovered_pod_claims_when_the_storage_return
     assert await deployment.get(new) == b"later" and not records_of(replacement).load_predecessors()
 
 
-@pytest.mark.parametrize("level", [levels.NAMES_PREDECESSORS - 1, levels.NAMES_PREDECESSORS])
-async def test_a_new_member_learns_the_predecessors_only_from_level_6(world: World, level: int) -> None:
+async def test_a_new_member_learns_the_predecessors(world: World) -> None:
     deployment, predecessors = Deployment(world), ("ab" * 16,)
     [first] = deployment.start(1, expect=1)
-    first.newest_level = level
     await deployment.until_ready([first])
     await deployment.put(first, b"old")
     deployment.storage.is_down = True
     records_of(first).save_predecessors(predecessors)
     [new] = await add(deployment)
-    assert records_of(new).load_predecessors() == (predecessors if level == levels.NAMES_PREDECESSORS else ())
+    assert records_of(new).load_predecessors() == predecessors
 
 
 @pytest.mark.parametrize("url", ["memory://copy", "memory://backups"])

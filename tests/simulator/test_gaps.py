@@ -1,8 +1,7 @@
-"""Tests which time cron and other plugins see after a gap with many overdue timers. Covers: SAFETY 106, 124."""
+"""Tests which time cron and other plugins see after a gap with many overdue timers. Covers: SAFETY 27, 124."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from unittest.mock import patch
@@ -23,7 +22,6 @@ from tests.simulator.chaos.forced.gaps import HOUR_S, MANY, PERIOD_S, Auctions
 
 pytestmark = [pytest.mark.untimed, pytest.mark.slow]
 WEEKEND_S = 60 * HOUR_S
-LEVELS = pytest.mark.parametrize("level", [levels.CATCHES_UP, levels.NEWEST])
 
 
 class Site:
@@ -43,7 +41,7 @@ class Site:
 
     @property
     def is_catching_up(self) -> bool:
-        return self.machine.state.present_ns > self.machine.state.wall_ns or bool(self.machine.system.passes)
+        return bool(self.machine.system.passes)
 
     @property
     def auctions(self) -> Any:
@@ -77,7 +75,7 @@ class Site:
 def play(
     story: Callable[[Site], Awaitable[None]],
     replicas: int = 3,
-    level: int = levels.CATCHES_UP,
+    level: int = levels.NEWEST,
     plugins: Sequence[object] = (Auctions,),
 ) -> None:
     async def start(world: World) -> None:
@@ -93,8 +91,7 @@ def play(
 
 
 @pytest.mark.parametrize("gap", gaps.GAPS)
-@LEVELS
-def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap, level: int) -> None:
+def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap) -> None:
     async def story(site: Site) -> None:
         await site.schedule(2 * MANY)
         await gap(site.world, WEEKEND_S)
@@ -106,7 +103,7 @@ def test_each_schedule_runs_once_after_a_gap(gap: gaps.Gap, level: int) -> None:
         assert min(site.decided_at_s()) > ended_s - gaps.SLACK_S
         assert len(site.ticks("SKIPPED")) == 2 * MANY, "each job's missed ticks share one row"
 
-    play(story, level=level)
+    play(story)
 
 
 def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -> None:
@@ -132,25 +129,8 @@ def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -
     play(story, plugins=())  # beside a third-party plugin, a new leader always applies its log before it proposes
 
 
-def test_a_burst_that_begins_on_time_is_no_gap_however_long_it_takes() -> None:
-    async def story(site: Site) -> None:
-        await site.schedule(8 * MANY, misfire="skip", grace=300)
-        [node] = site.world.nodes
-        await gaps.step(site.world, PERIOD_S - site.real_s % PERIOD_S - 1)
-        node.slow_disk(lambda: 0.8)
-        await trio.sleep(2)
-        began_s = trio.current_time()
-        while len(site.ticks("FIRED")) < 8 * MANY:
-            assert not site.is_catching_up
-            await trio.sleep(0.1)
-        assert trio.current_time() - began_s > 5
-
-    play(story, replicas=1)
-
-
 @pytest.mark.parametrize("is_recurring", [False, True])
-@LEVELS
-def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool, level: int) -> None:
+def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool) -> None:
     async def story(site: Site) -> None:
         await site.schedule(2 * MANY)
         await site.submit(Auctions.open(0, 4 * MANY, is_recurring))
@@ -163,31 +143,12 @@ def test_no_command_sees_a_time_past_a_deadline_of_its_plugin(is_recurring: bool
                 await site.submit(Auctions.bid(), 30)
         assert not list(site.auctions.faults)
         firings = set(site.auctions.firings.values())
-        if is_recurring and level < levels.HAS_LANES:
-            assert 3 < min(firings) <= max(firings) < 100
-        else:
-            assert firings == {1 if is_recurring else 3}
-
-    play(story, level=level)
-
-
-def test_a_short_replay_shows_a_plugin_the_same_times_as_below_level_7() -> None:
-    firings: list[dict[int, int]] = []
-
-    async def story(site: Site) -> None:
-        await site.submit(Auctions.open(0, MANY, True))
-        await gaps.step(site.world, 20.5 * PERIOD_S)
-        await site.caught_up()
-        firings.append(dict(site.auctions.firings.items()))
+        assert firings == {1 if is_recurring else 3}
 
     play(story)
-    play(story, level=levels.CATCHES_UP - 1)
-    assert firings[0] == firings[1]
-    assert min(firings[0].values()) > 5
 
 
-@LEVELS
-def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once(level: int) -> None:
+def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once() -> None:
     async def story(site: Site) -> None:
         await site.schedule(6 * MANY)
         await gaps.step(site.world, WEEKEND_S)
@@ -198,7 +159,7 @@ def test_a_plugin_without_overdue_timers_and_the_history_see_the_present_at_once
         assert site.is_catching_up, "the command has waited for the timers"
         assert min(site.auctions.seen["wall"], *times_ns) > (site.real_s - 5) * SECOND_NS
 
-    play(story, level=level)
+    play(story)
 
 
 def test_a_timer_that_a_command_sets_for_the_past_fires_before_the_next_command() -> None:
@@ -214,8 +175,7 @@ def test_a_timer_that_a_command_sets_for_the_past_fires_before_the_next_command(
     play(story)
 
 
-@LEVELS
-def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_future(level: int) -> None:
+def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_future() -> None:
     async def story(site: Site) -> None:
         await site.schedule(8 * MANY, misfire="skip")
         [node] = site.world.nodes
@@ -230,9 +190,10 @@ def test_a_clock_that_is_corrected_during_the_catch_up_leaves_no_job_in_the_futu
         stands = site.machine.state.fsms[cron.CRON].stands
         assert all(site.real_s < stand.next_us / 1e6 <= site.real_s + PERIOD_S for stand in stands.values())
 
-    play(story, replicas=1, level=level)
+    play(story, replicas=1)
 
 
+@pytest.mark.usefixtures("old_levels")
 def test_an_upgrade_after_a_gap_raises_the_level_before_it_fires_timers() -> None:
     async def story(site: Site) -> None:
         await site.schedule(2 * MANY)
@@ -242,17 +203,4 @@ def test_an_upgrade_after_a_gap_raises_the_level_before_it_fires_timers() -> Non
         await site.caught_up()
         assert min(site.decided_at_s()) > ended_s - gaps.SLACK_S
 
-    play(story, replicas=1, level=levels.CATCHES_UP - 1)
-
-
-def test_below_level_7_the_log_has_no_catch_up() -> None:
-    async def story(site: Site) -> None:
-        await site.schedule(2 * MANY)
-        await gaps.step(site.world, 3 * PERIOD_S)
-        real_s = site.real_s
-        while site.machine.state.wall_ns < real_s * SECOND_NS:
-            assert not site.is_catching_up
-            await trio.sleep(0.001)
-        assert set(Counter(job for job, _ in site.ticks("SKIPPED")).values()) == {2}
-
-    play(story, level=levels.CATCHES_UP - 1)
+    play(story, replicas=1, level=levels.CATCHES_UP)

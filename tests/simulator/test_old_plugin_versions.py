@@ -14,7 +14,6 @@ from tauraft.server.administration import report
 from tauraft.server.replica import Replica
 from tauraft.server.replica.maintenance.offers import DEAD_LEARNER_NS
 from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
-from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import Manifest, SnapshotStore
 from tests.simulator.helpers import make_full, make_room
@@ -221,7 +220,6 @@ async def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next
     world: World, snapshots: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (node,) = world.nodes
-    node.newest_level = levels.KEEPS_SCHEMAS
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(OldVersions, "_update", lambda self: None)
         earlier_release.setattr(

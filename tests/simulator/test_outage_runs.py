@@ -8,7 +8,7 @@ import pytest
 
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.batches import quickly
-from tests.simulator.chaos.outages.customers import DATA_HELD_BACK, OVERDUE, WALL_HELD_BACK
+from tests.simulator.chaos.outages.customers import DATA_HELD_BACK, OVERDUE
 from tests.simulator.chaos.outages.runs import play_outages
 
 pytestmark = [pytest.mark.untimed, pytest.mark.timeout(900)]
@@ -63,7 +63,8 @@ def test_a_lost_quorum_counts_in_full_if_a_follower_of_the_old_leader_is_elected
 
 
 @pytest.mark.slow
-def test_level_7_holds_the_time_back_and_shows_overdue_data() -> None:
+@pytest.mark.usefixtures("old_levels")
+def test_the_run_fails_if_a_sleep_does_not_count_for_data() -> None:
     with pytest.raises(SeedFailed) as failure:
         play_outages(4, events=["sleep"], newest_level=7)
-    assert [one for one in (WALL_HELD_BACK, DATA_HELD_BACK, OVERDUE) if one not in str(failure.value)] == []
+    assert [one for one in (DATA_HELD_BACK, OVERDUE) if one not in str(failure.value)] == []

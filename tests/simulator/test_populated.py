@@ -30,14 +30,6 @@ def test_a_small_application_gets_what_the_manual_promises(event: str) -> None:
     play(0, [event], SMALL)
 
 
-@pytest.mark.slow
-@pytest.mark.untimed
-@pytest.mark.usefixtures("before_effects")
-@pytest.mark.parametrize("event", ["clocks_stepped", "timer_backlog"])
-def test_a_small_application_gets_through_a_backlog_at_level_7(event: str) -> None:
-    play(0, [event], SMALL)
-
-
 @pytest.mark.soak
 @pytest.mark.untimed
 @pytest.mark.parametrize("seed", SEEDS)

@@ -72,23 +72,6 @@ async def test_a_key_is_missing_for_a_caller_that_has_slept_for_its_ttl(
             await trio.sleep(0.05)
 
 
-@pytest.mark.parametrize(("read", "missing"), [(Get("key"), None), (GetMany(("key",)), (None,))], ids=["get", "many"])
-@pytest.mark.simulation(seed=1)
-async def test_at_level_7_a_read_waits_for_a_late_expiry(world: World, read: Get | GetMany, missing: object) -> None:
-    async def check() -> None:
-        assert await client.query(read) == missing
-
-    for node in world.nodes:
-        node.newest_level = 7
-    client = await start(world, is_at_leader=True)
-    await client.submit(Put("key", b"", ttl=1))
-    async with trio.open_nursery() as nursery:
-        with proposing_nothing():
-            await trio.sleep(1.5)
-            nursery.start_soon(check)
-            await trio.sleep(0.2)
-
-
 @pytest.mark.parametrize(("kind", "count"), [("moving", 1), ("sliding", 0)])
 @pytest.mark.simulation(seed=1)
 async def test_a_look_at_a_window_writes_an_entry_only_to_lower_a_count(world: World, kind: Kind, count: int) -> None:

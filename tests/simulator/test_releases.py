@@ -56,6 +56,7 @@ class NewNotes(FSM, name=NAME, version=1):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation
+@pytest.mark.usefixtures("old_levels")
 async def test_a_new_field_is_used_once_every_member_knows_it(world: World, seed: int) -> None:
     for node in world.nodes:
         node.newest_level = levels.LOGS_EFFECTS - 1  # at later levels, only the leader reads the command

@@ -44,6 +44,7 @@ async def run_program(world: World, main: Callable[[AsyncClient], Awaitable[None
 
 async def restore(world: World, backup: Backup) -> None:
     await backup.restore(world)
+    world.nodes[0].newest_level = levels.NEWEST
     world.start_all()
     await world.wait_for_leader()
 
@@ -51,6 +52,7 @@ async def restore(world: World, backup: Backup) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [levels.HOLDS_OFF - 1, levels.NEWEST])
 @pytest.mark.parametrize("restarts", [0, 2])
+@pytest.mark.usefixtures("old_levels")
 def test_a_restored_cluster_grants_a_lock_only_after_the_old_holder_has_lost_it(level: int, restarts: int) -> None:
     async def story(world: World, backup: Backup, old: AsyncClient) -> None:
         hold = await old.lock("lock", ttl=600).acquire()  # the backup does not have this lock

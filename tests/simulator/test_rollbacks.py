@@ -238,6 +238,7 @@ def test_a_rollback_abandons_the_migration_and_the_upgrade_can_follow(cluster, h
     assert cluster.client().query(Second.indexed()) == ROWS
 
 
+@pytest.mark.usefixtures("old_levels")
 def test_a_migration_that_the_rise_to_level_8_interrupts_begins_again(monkeypatch):
     monkeypatch.setattr(levels, "NEWEST", levels.LOGS_EFFECTS - 1)
     with filled(1) as cluster:

@@ -12,7 +12,7 @@ import trio
 
 from tauraft.client.session import State
 from tauraft.core import Member
-from tauraft.errors import InvalidArgument, Refused, TauraftError
+from tauraft.errors import InvalidArgument, TauraftError
 from tauraft.formation import Genesis, Voter, lineage
 from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.node import directory_swap, new_cluster
@@ -341,27 +341,10 @@ async def test_heal_refuses_an_impossible_hold_off_before_it_dissolves_anything(
 
 
 @pytest.mark.simulation(seed=1, count=2)
-async def test_heal_says_that_it_cannot_begin_a_hold_off_at_level_7(hosts: SimulatedHosts) -> None:
-    hosts.by_name["n0"].options["max_level"] = 7
-    kept, _ = await split_brain(hosts)
-    assert "below level 8" in (await heal(kept, kept, hold_off_s=30))["warnings"][0]
-
-
-@pytest.mark.simulation(seed=1, count=2)
-async def test_heal_refuses_to_shorten_a_hold_off_at_level_7(hosts: SimulatedHosts) -> None:
-    host = hosts.by_name["n0"]
-    host.options["max_level"] = 7
-    await restore(host, await lost_cluster(hosts))
-    with pytest.raises(Refused, match="below level 8"):
-        await heal(host, host, hold_off_s=0)
-
-
-@pytest.mark.simulation(seed=1, count=2)
-async def test_a_copy_at_level_7_acknowledges_no_write_beside_its_original_after_a_restart(
+async def test_a_copy_acknowledges_no_write_beside_its_original_after_a_restart(
     hosts: SimulatedHosts,
 ) -> None:
     original, copy = hosts.by_name.values()
-    original.options["max_level"] = copy.options["max_level"] = 7
     await found_alone(original)
     hosts.network.heal()
     await restore(copy, await back_up(original))

@@ -1,35 +1,34 @@
-"""Tests which members keep a cluster at a low level, and that no program starts there. Covers: SAFETY 27."""
+"""Tests which members keep a cluster at a low level, and that no client is served there. Covers: SAFETY 27."""
 
+import re
+from contextlib import suppress
 from random import Random
 
 import pytest
 import trio
 
 from tauraft.config import PRESETS
-from tauraft.errors import Refused
-from tauraft.facade.version_checks import LEVEL_WAIT_S
+from tauraft.errors import TauraftError
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.server.administration import report
 from tauraft.server.replica import Timing
 from tauraft.server.state_machine import levels
 from tauraft.simulator.world import run_world
+from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.programs import Program
 
-pytestmark = pytest.mark.untimed
+pytestmark = [pytest.mark.untimed, pytest.mark.usefixtures("old_levels")]
 OLD = LOWEST_LEVEL - 1
 
 
 async def level_at_start(world, host):
-    """Start a program on ``host``, and return the cluster level that it finds, or the error that refuses it."""
+    """Start a program on ``host``, and return the cluster level that it finds."""
     found = []
 
     async def main(cluster, random):
         found.append((await cluster.status()).level)
 
-    try:
-        await Program(world, Random(0), [30], world.client(host=host)).run(main)
-    except* Refused as group:
-        found.append(group.exceptions[0])
+    await Program(world, Random(0), [30], world.client(host=host)).run(main)
     return found[0]
 
 
@@ -84,22 +83,47 @@ def test_old_data_is_served_at_the_newest_level_although_a_member_stays_away(pre
     run_world(0, story)
 
 
-def test_a_start_fails_and_names_a_running_member_that_is_too_old():
+@pytest.mark.parametrize("has_old_leader", [False, True])
+def test_no_client_is_served_beside_a_running_member_that_is_too_old(has_old_leader):
     async def story(world):
         first, second, old = world.nodes
         await run_old_cluster(world)
+        async with world.client() as client:
+            await client.submit(Put("key", b"old"))
         await upgrade(first, second)
-        began_s = trio.current_time()
-        refusal = await level_at_start(world, first)
-        assert isinstance(refusal, Refused) and refusal.code == "older-members"
-        assert trio.current_time() - began_s >= LEVEL_WAIT_S
+        wanted = old if has_old_leader else first
+        while (leader := await world.wait_for_leader()) is not wanted:
+            with suppress(TauraftError):
+                await leader.administration.call("transfer_leadership", {"to": wanted.peer_id})
+            await trio.sleep(1)
         named = f": {first.replica.roster.name_of(old.replica.roster.me)}. A rolling upgrade works only from"
-        assert named in str(refusal) and any(named in warning for warning in report.warnings(first.replica))
+        async with world.client(host=first) as client:
+            with pytest.raises(TauraftError, match=re.escape(named)):
+                await client.submit(Put("key", b"new"), timeout_s=60)
+            for is_stale in (False, True):
+                with pytest.raises(TauraftError):
+                    await client.query(Get("key"), is_stale=is_stale)
+        assert any(named in warning for warning in report.warnings(first.replica))
         assert {node.replica.machine.state.level for node in world.nodes} == {OLD}
         await upgrade(old)
         assert await level_at_start(world, first) == levels.NEWEST
 
     run_world(0, story)
+
+
+def test_the_stop_for_an_upgrade_of_old_data_expires_no_key():
+    async def story(world):
+        [node] = world.nodes
+        await run_old_cluster(world)
+        async with world.client() as client:
+            await client.submit(Put("key", b"kept", ttl=100))
+        await node.kill()
+        await trio.sleep(200)
+        await upgrade(node)
+        async with world.client() as client:
+            assert (await client.query(Get("key"))).value == b"kept"
+
+    run_world(0, story, replicas=1)
 
 
 def test_a_relayed_program_starts_although_its_member_has_not_applied_the_log():
@@ -121,12 +145,12 @@ def test_a_dead_member_keeps_the_level_of_a_cluster_that_serves():
     async def story(world):
         first, second, dead = world.nodes
         for node in world.nodes:
-            node.newest_level = levels.PREVIOUS
+            node.newest_level = LOWEST_LEVEL
         world.start_all()
-        assert await level_at_start(world, dead) == levels.PREVIOUS
+        assert await level_at_start(world, dead) == LOWEST_LEVEL
         await dead.kill()
         await upgrade(first, second)
-        await trio.sleep(3 * LEVEL_WAIT_S)
-        assert await level_at_start(world, first) == levels.PREVIOUS
+        await trio.sleep(120)
+        assert await level_at_start(world, first) == LOWEST_LEVEL
 
     run_world(0, story)

@@ -27,7 +27,6 @@ from tauraft.server.replica import (
     Roster,
     confirm_read,
 )
-from tauraft.server.state_machine import levels
 from tauraft.transport.transport import (
     Transport,
 )
@@ -95,10 +94,7 @@ class Joins:
         )
         keys = tuple(key.secret for key in self._node.keys) if request.token else ()
         # A recovered member may be replaced before it could claim the backup folder (SAFETY 85).
-        predecessors = (
-            self._records.load_predecessors() if self._machine.state.level >= levels.NAMES_PREDECESSORS else ()
-        )
-        return JoinAccepted(self._genesis, members, keys, predecessors)
+        return JoinAccepted(self._genesis, members, keys, self._records.load_predecessors())
 
     async def _why_not(self, request: JoinRequest) -> str:
         """Return the reason why the request's join token is refused, or "" if it is accepted. Raises ``TauraftError``."""

@@ -15,7 +15,6 @@ from tauraft.formation import began_ns, is_derived, is_older_relative
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import ProlongHoldOff
 from tauraft.server.replica import Availability, Intake, Rival, Roster
-from tauraft.server.state_machine import levels
 
 # After this long without a rival, the cluster is production, and a forgotten host that is switched on must not stop it.
 SETTLED_AFTER_NS: Final = 24 * 3600 * SECOND_NS
@@ -53,10 +52,11 @@ class Yielding:
         self._answered_ns[rival] = self._clock.monotonic_ns()
         self._answering.add(rival)
         self._availability.gate.add(self._why_yielding)
-        if self._machine.state.level >= levels.PROLONGS_HOLD_OFF:
-            self._hold_off_ns = max(self._hold_off_ns, self._machine.hold_off.needed_ns())
-            with suppress(TauraftError):  # there is no leader now, and the next answer proposes it again
-                self._intake.propose_system(ProlongHoldOff(self._hold_off_ns))
+        self._hold_off_ns = max(self._hold_off_ns, self._machine.hold_off.needed_ns())
+        with suppress(
+            TauraftError
+        ):  # there is no leader or the level is too low, and the next answer proposes it again
+            self._intake.propose_system(ProlongHoldOff(self._hold_off_ns))
 
     def note_search(self, search_began_ns: int) -> None:
         """Stop yielding to the rivals that had long been silent when a search began, and have not answered it."""
@@ -94,11 +94,8 @@ class Yielding:
         return self.is_derived and machine.hold_off.ends_ns is not None and not is_kept
 
     def _why_searching(self) -> str:
-        # The pause could end sessions, so it is limited to a cluster that has granted nothing yet, or has no sessions.
-        # Below level 8, no prolonged hold-off shows that the cluster was yielding before it restarted.
-        machine = self._machine
-        may_have_yielded = machine.state.level < levels.PROLONGS_HOLD_OFF and self._is_young and not machine.sessions
-        if not (self._is_first_search or self._is_in_first_hold_off or may_have_yielded):
+        # The pause could end sessions, so it is limited to a cluster that has granted nothing yet.
+        if not (self._is_first_search or self._is_in_first_hold_off):
             return ""
         return "this cluster was restored or recovered, and first searches for others of its name for a few seconds"
 

@@ -27,7 +27,7 @@ from tauraft.protocol.system import Dissolve, Keep, ProlongHoldOff, ShortenHoldO
 from tauraft.server.administration.node_services import NodeServices
 from tauraft.server.administration.waiting import wait_until
 from tauraft.server.replica import RIVAL_SILENCE_NS, Intake, LeaderInfo, Leading, Rival, Roster
-from tauraft.server.state_machine import choose_floor, levels
+from tauraft.server.state_machine import choose_floor
 from tauraft.util.addresses import Contacts
 
 MOST_CONTACTS: Final = 8
@@ -38,13 +38,6 @@ DISSOLVING_NS: Final = SECOND_NS  # for how much longer the discarded cluster us
 LONGEST_HOLD_OFF_NS: Final = round(MAX_SESSION_TTL_S * SECOND_NS) + DISSOLVING_NS
 GREATEST: Final = 1 << 62  # the limit for revisions and decision numbers, safely below an overflow
 SHORTEST_ID: Final = 4  # the shortest prefix of a cluster id that is accepted
-IDS_MAY_REPEAT: Final = (
-    f"the kept cluster is below level {levels.HAS_ID_FLOOR}, so `cluster.ids` may issue ids again that the dissolved "
-    "cluster has issued; skip them with `ids.reserve`"
-)
-FIXED_HOLD_OFF: Final = (
-    f"the kept cluster is below level {levels.PROLONGS_HOLD_OFF}, so `tauraft heal` cannot begin or shorten a hold-off"
-)
 AHEAD_OF_THE_CLOCK: Final = (
     "a clock is or was wrong, and fencing tokens are now ahead of it; if you restore an earlier backup, pass the "
     "highest token that was issued with --tokens-above"
@@ -96,8 +89,6 @@ class Healing:
                 dissolved += result["dissolved"]
                 warnings += result.get("warnings", ())
                 self._roster.rivals.forget(rival.cluster_id)
-            if dissolved and hold_off_ns and self._machine.state.level >= levels.PROLONGS_HOLD_OFF:
-                await self._hold_off(hold_off_ns)  # a discarded cluster of 0.11.0 does not ask for it
             if hold_off_ns is not None and not (dissolved or contacts):
                 await self._shorten_hold_off(hold_off_ns)
             left_s = self._hold_off_left_s()
@@ -134,9 +125,9 @@ class Healing:
                 f"{self._roster.cluster_id.hex()}; nothing was done",
             )
         number = max(number, self._newest_number() + 1)
-        raises_ids = self._machine.state.level >= levels.HAS_ID_FLOOR and not arguments.get("keep_ids")
+        raises_ids = not arguments.get("keep_ids")
         await self._decide(Keep(number, self._roster.cluster_id, floor, raises_ids))
-        if hold_off_ns and self._machine.state.level >= levels.PROLONGS_HOLD_OFF:
+        if hold_off_ns:
             await self._hold_off(hold_off_ns)
         return {"number": number, "raised_ids": raises_ids, "hold_off_s": self._hold_off_left_s()}
 
@@ -151,8 +142,6 @@ class Healing:
         def is_done() -> bool:
             return (machine.hold_off.ends_ns or 0) <= machine.state.now_ns + duration_ns
 
-        if machine.state.level < levels.PROLONGS_HOLD_OFF and not is_done():
-            raise Refused("level-too-low", f"{FIXED_HOLD_OFF}; nothing was done. Wait until the hold-off has ended")
         await self._commit(ShortenHoldOff(duration_ns), is_done)
 
     def _hold_off_left_s(self) -> int:
@@ -228,11 +217,7 @@ class Healing:
         number = kept["number"]
         await self._decide(Keep(number, keep, 0))
         await self._commit(Dissolve(keep, contacts, number), lambda: machine.state.ending is not None)
-        warnings = [] if keep_ids or kept.get("raised_ids") else [IDS_MAY_REPEAT]
-        left_s = kept.get("hold_off_s", 0)
-        if hold_off_ns and not left_s:
-            warnings.append(FIXED_HOLD_OFF)
-        return left_s, warnings if floor.is_certain else [*warnings, AHEAD_OF_THE_CLOCK]
+        return kept["hold_off_s"], [] if floor.is_certain else [AHEAD_OF_THE_CLOCK]
 
     def _newest_number(self) -> int:
         newest = self._machine.system.decisions.get(0)

@@ -8,7 +8,7 @@ from tauraft.errors import Refused
 from tauraft.protocol.system import AbandonUpgrade
 from tauraft.server.administration.waiting import must_lead, wait_or_raise
 from tauraft.server.replica import Intake, Roster, Upgrades
-from tauraft.server.state_machine import ABANDONED, Machine, TrialState, judge, levels
+from tauraft.server.state_machine import ABANDONED, Machine, TrialState, judge
 
 COMMIT_TIMEOUT_S: Final = 10.0
 
@@ -18,12 +18,6 @@ async def abandon(roster: Roster, intake: Intake, upgrades: Upgrades, arguments:
     must_lead(roster)
     name, system = arguments["name"], roster.machine.system
     if name in system.manifest and (versions := upgrades.offers.candidates(name)):
-        if roster.machine.state.level < levels.ROLLS_BACK:
-            raise Refused(
-                "older-members",
-                f"abandoning an upgrade needs cluster level {levels.ROLLS_BACK}, but this cluster is at level "
-                f"{roster.machine.state.level}; nothing was done",
-            )
         version, digest = versions[-1]
         intake.propose_system(AbandonUpgrade(name, 0, version, digest, ABANDONED))
 

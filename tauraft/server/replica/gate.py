@@ -61,8 +61,7 @@ class Gate:
 class GateNotices:
     """Closes the gates of the other members while the leader's is closed, so that they report the same reason.
 
-    A notice is repeated at each tick and expires, so a lost frame leaves no gate closed. Members that run tauraft 0.11.0
-    ignore it, and the leader drops the commands that they forward.
+    A notice is repeated at each tick and expires, so a lost frame leaves no gate closed.
     """
 
     def __init__(self, gate: Gate, raft: Raft, channel: Channel, clock_ns: Callable[[], int]) -> None:

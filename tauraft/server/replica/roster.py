@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from tauraft.core import Index, Member, Membership, Raft
+from tauraft.limits import LOWEST_LEVEL
 from tauraft.records import dataclass
 from tauraft.server.replica.clock import Clock
 from tauraft.server.replica.diagnostics.refused_peers import Refusals
@@ -49,6 +50,7 @@ class Roster:
         self.raft, self.machine, self.clock, self.timing = raft, machine, clock, timing
         self.whereabouts = whereabouts
         self._channel = channel
+        self.lowest_level = LOWEST_LEVEL
         self.refusals = Refusals(clock.monotonic_ns)
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self.removed_at: Index = 0  # another member did not list this one at that index (``is_removed``)
@@ -65,6 +67,11 @@ class Roster:
     @property
     def is_leader(self) -> bool:
         return self.raft.is_leader
+
+    @property
+    def is_level_too_low(self) -> bool:
+        """Whether the cluster must raise its level before it does anything else (SAFETY 27)."""
+        return self.machine.state.level < self.lowest_level
 
     @property
     def leader(self) -> LeaderInfo | None:

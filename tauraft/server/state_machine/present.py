@@ -4,7 +4,7 @@ During such a catch-up, the log entries' wall time is held back, and a ``CatchUp
 the *present*. The present is stored as the deadline of a timer that does nothing. It therefore ends when the entries'
 time reaches it, and ``SetWall`` corrects it together with all other timers.
 
-The leader decides who sees the present (``server.replica.proposing.gap``).
+Only the logs of level 7 have that command.
 """
 
 from __future__ import annotations

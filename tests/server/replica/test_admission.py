@@ -43,9 +43,11 @@ def test_a_command_that_no_replica_could_apply_never_enters_the_log(what: str) -
     assert leader.raft.log.last_index == end + 1
 
 
+@pytest.mark.usefixtures("old_levels")
 def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remains_possible() -> None:
     cluster = Cluster("abc")
-    cluster.nodes["c"].max_level = 2
+    for node in cluster.nodes.values():
+        node.max_level = 2
     leader = cluster.start().elect("a")
     cluster.tick(5)
     leader.intake.admission.admit(Item(5, 1, 0, 0, encode_message(Enqueue("q", b""))))
@@ -53,9 +55,11 @@ def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remain
         leader.intake.admission.admit(Item(5, 2, 0, 0, encode_message(Enqueue("q", b"", more=(b"",)))))
 
 
+@pytest.mark.usefixtures("old_levels")
 def test_a_message_of_a_later_level_stays_out_of_the_log_however_it_is_sent() -> None:
     cluster = Cluster("abc")
-    cluster.nodes["c"].max_level = 2
+    for node in cluster.nodes.values():
+        node.max_level = 2
     leader = cluster.start().elect("a")
     cluster.tick(5)
     leader.intake.admission.admit(Item(0, 0, 0, 0, encode_message(Retire("acme.counter"))))

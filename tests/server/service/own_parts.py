@@ -12,6 +12,7 @@ class OwnParts:
     unavailable_reason = ""
     gate = Gate()
     read_lag_ns = 0
+    is_level_too_low = False
 
     @property
     def is_leader(self):

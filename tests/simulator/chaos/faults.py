@@ -36,7 +36,6 @@ from tauraft.node import failures
 from tauraft.protocol import Hello
 from tauraft.server.administration.administration import Administration
 from tauraft.server.replica.maintenance import replacement
-from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import SECTOR_BYTES
 from tauraft_primitives.groups.messages import Join
@@ -409,7 +408,7 @@ class Nemesis:
     async def _squeeze_quota(self) -> None:
         """Set the quota to about the size of the state. In half of the cases, it stays so during the next faults."""
         replica = self._leader().replica
-        if replica is None or replica.machine.state.level < levels.HAS_QUOTA:  # a new cluster begins at level 1
+        if replica is None or replica.roster.is_level_too_low:  # a new cluster begins at level 1
             return
         self._has_set_quota = True
         size_bytes = max(1, replica.machine.tables.size_bytes() + self._random.randrange(-2_000, 4_000))

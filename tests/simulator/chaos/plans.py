@@ -36,6 +36,7 @@ class Plan:
 
     Attributes:
         first_release: The index in ``tally.RELEASES`` of the release with which the members start.
+        is_at_level_7: Whether the releases before the current one imitate 0.11.0, so that the members write its log.
         think_s: The longest pause of a client between two operations.
         knows_memory: Whether the members report their memory, which gives the cluster an automatic quota.
         delegates: Whether a caller with a detached session takes part.
@@ -92,6 +93,7 @@ class Plan:
     portion: int = 0
     loses_a_founder: bool = False
     has_small_pieces: bool = False
+    is_at_level_7: bool = False
     effects_stride: int = STRIDE
 
     @property

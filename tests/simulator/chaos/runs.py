@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
+import pytest
 import trio
 
 from tauraft.limits import MIB
@@ -22,6 +23,7 @@ from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info
+from tests.released.old_members import imitate_old_members
 from tests.simulator.chaos.automatic_backups import AutomaticBackups
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.cron_log import CronLog
@@ -119,7 +121,9 @@ def play(
     )
     effects = checking_effects(stride=plan.effects_stride, diverging=[FICKLE])
     try:
-        with lowered, containing_background_work(), checking_receipts(), effects:
+        with lowered, containing_background_work(), checking_receipts(), effects, pytest.MonkeyPatch.context() as patch:
+            if plan.is_at_level_7:
+                imitate_old_members(patch)
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed, cron_logs)
@@ -148,6 +152,8 @@ async def _story(
     """Play the run, and add its workloads to the empty list ``workloads``."""
     plugins = (Unruly, Fickle, Stopwatch, Awkward, *(forced.plugins if forced else ()))
     releases = [replace(release, plugins=(*release.plugins, *plugins)) for release in RELEASES]
+    if plan.is_at_level_7:
+        releases[:-2] = [replace(release, newest_level=7) for release in releases[:-2]]
     _configure(world, plan)
     kind = Orchestrator if plan.is_orchestrated else Nemesis
     package = FIRST_PACKAGE if plan.ledger_release else ()

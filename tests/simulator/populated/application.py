@@ -12,7 +12,6 @@ import trio
 from tauraft import AsyncClient, errors
 from tauraft.commands import Enqueue
 from tauraft.limits import SECOND_NS
-from tauraft.server.state_machine import levels
 from tauraft.simulator.world import SimulatedClient, World
 from tests.simulator.chaos.programs import Main, Program
 from tests.simulator.populated.plugins import COMPUTE, FIRST_RELEASE, Open, Pulse
@@ -109,7 +108,6 @@ class Application:
         self.records = Records(self.now_s)
         self.shared = Shared(self.records, sizes)
         self.expiries_s: dict[str, float] = {}  # of the cached keys and the once-records, in simulated time
-        self.has_lanes = world.nodes[0].newest_level >= levels.HAS_LANES
         self.stopped_s = 0.0  # the time that was not simulated, but counts for data (SAFETY 123)
         service = partial(Service, world, self.random)
         elsewhere = partial(world.client, has_choice=True)
@@ -131,7 +129,7 @@ class Application:
 
     def skip(self, length_s: float) -> None:
         """Let time pass without simulating it. Unlike a step, this moves the boot clocks too."""
-        self.stopped_s += length_s if self.has_lanes else 0
+        self.stopped_s += length_s
         for node in self.world.nodes:
             node.clock.suspend(length_s)
 

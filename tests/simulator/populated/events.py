@@ -230,7 +230,7 @@ async def backlog_and_failover(app: Application) -> None:
 # Gaps.
 
 
-@_event(Allowance(longest_call_s=3, replay_s=6), is_gap=True)
+@_event(Allowance(longest_call_s=3), is_gap=True)
 async def clocks_stepped(app: Application) -> None:
     """The machines' wall clocks were half a day behind, and are corrected. All sessions go on."""
     async with _gap(app, 12 * HOUR_S, is_step=True):

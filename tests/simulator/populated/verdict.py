@@ -25,7 +25,6 @@ class Allowance:
     """What an event may cost. Without ``longest_call_s``, calls may fail, and every process may lose its session."""
 
     longest_call_s: float | None
-    replay_s: float = 0  # below level 8, a payment also waits while its own plugin's timers replay a gap (SAFETY 106)
 
 
 async def judge(app: Application, allowance: Allowance) -> None:
@@ -49,7 +48,7 @@ async def judge(app: Application, allowance: Allowance) -> None:
     lost = sum(hold.lost.is_set() for hold in app.shared.holds)
     if allowance.longest_call_s is not None:
         for call, call_s in records.longest_calls_s.items():
-            if call_s > allowance.longest_call_s + (allowance.replay_s if call == "pay" and not app.has_lanes else 0):
+            if call_s > allowance.longest_call_s:
                 problems.append(f"the call {call!r} took {call_s:.1f} s")
         if lost or not app.shared.holds:
             problems.append(f"the bystander lost {lost} of {len(app.shared.holds)} holds")
@@ -70,8 +69,8 @@ async def _check_state(app: Application) -> AsyncIterator[str]:
     if (age_s := app.now_s() - totals.oldest_audit_at_s) > AUDIT_EVERY.seconds + CATCH_UP_S:
         yield f"an account has had no audit for {age_s:.0f} s"
     elapsed_s = trio.current_time() + sum(end_s - start_s for start_s, end_s in records.ticks.gaps)
-    # Below level 8, a plugin may replay a gap (SAFETY 106). In a lane, a recurring timer fires once for it (SAFETY 124).
-    audited_s = trio.current_time() + len(records.ticks.gaps) * AUDIT_EVERY.seconds if app.has_lanes else elapsed_s
+    # A recurring timer fires once for each gap (SAFETY 124).
+    audited_s = trio.current_time() + len(records.ticks.gaps) * AUDIT_EVERY.seconds
     if totals.most_audits > 1 + audited_s / AUDIT_EVERY.seconds:
         yield f"an account was audited {totals.most_audits} times in {elapsed_s:.0f} s"
     if unsent := await cluster.query(Letters.unsent()):
@@ -92,5 +91,5 @@ async def _check_state(app: Application) -> AsyncIterator[str]:
     now_s = trio.current_time() * 1.02 + app.stopped_s  # the members' clocks drift
     if early := [name for name, expiry_s in app.expiries_s.items() if expiry_s > now_s and name not in present]:
         yield f"{len(early)} keys or once-records have expired early, such as {early[0]}"
-    if app.has_lanes and (late := sorted(name for name in present if app.expiries_s[name] < asked_s - CATCH_UP_S)):
+    if late := sorted(name for name in present if app.expiries_s[name] < asked_s - CATCH_UP_S):
         yield f"{len(late)} keys or once-records have outlived their ttl, such as {late[0]}"

@@ -25,6 +25,7 @@ async def test_a_new_cluster_replays_its_whole_log_with_edited_declarations(worl
         assert await client.submit(release("discount").discount("a")) == 90
 
 
+@pytest.mark.usefixtures("old_levels")
 async def test_below_level_8_an_edit_is_refused_until_tauraft_is_upgraded(world):
     for node in world.nodes:
         node.newest_level = levels.LOGS_EFFECTS - 1

@@ -149,7 +149,7 @@ class Coalescer:
         """
         now_ns, replicas = self._clock.monotonic_ns(), self._replicas
         if frame[0] == wire.HEARTBEATS:
-            replies = []  # an empty batch gets a reply too, for which a leader of tauraft 0.11.0 waits
+            replies = []
             for heartbeat in _decode(BriefHeartbeat, wire.items(frame)):
                 replica = replicas.get(heartbeat.namespace)
                 boot = REFUSED if replica is None else replica.hear_heartbeat(sender, heartbeat, now_ns)

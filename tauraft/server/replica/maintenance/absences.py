@@ -1,7 +1,7 @@
 """Measures, on the leader, for how long each member has been dead (docs/internals/changing-members.md).
 
 A member is dead while it does not answer. A voter is also dead while it answers but stores no entries. The leader times
-this with its own clock. From level 4 on it also logs when an absence began, so that the next leader need not start again.
+this with its own clock. It also logs when an absence began, so that the next leader need not start again.
 
 This module does no I/O.
 """
@@ -16,7 +16,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import NoteAbsence
 from tauraft.server.replica.health.monitor import HealthMonitor
 from tauraft.server.replica.health.states import HealthState, ObservedHealth
-from tauraft.server.state_machine import Machine, levels
+from tauraft.server.state_machine import Machine
 
 STOPPED_NS: Final = 5 * SECOND_NS  # if this process was paused for this long, it restarts timing the members' silence
 
@@ -54,7 +54,7 @@ class Absences:
 
     def commands(self) -> list[NoteAbsence]:
         """Return the commands that bring the records up to date with the last ``look``."""
-        return self._due if self._machine.state.level >= levels.NOTES_ABSENCES else []
+        return self._due
 
     def look(self, health: Mapping[Member, ObservedHealth], now_ns: int) -> None:
         """Update the durations from the members' present ``health``."""

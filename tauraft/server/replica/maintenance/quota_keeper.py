@@ -16,7 +16,7 @@ from tauraft.limits import MIB, QUOTA_URGENT_PERCENT, QUOTA_WARN_PERCENT, SECOND
 from tauraft.protocol.system import AdaptQuota, EvictHistory, ReportMemory
 from tauraft.server.replica.clock import Clock
 from tauraft.server.replica.maintenance import replacement
-from tauraft.server.state_machine import Machine, MemoryRow, levels, reserve_bytes
+from tauraft.server.state_machine import Machine, MemoryRow, reserve_bytes
 from tauraft.util.logs import get_logger
 from tauraft.util.user_input import format_size
 
@@ -75,10 +75,9 @@ class QuotaKeeper:
             return []
         self._is_new_cluster |= raft.is_leader and not machine.state.has_data
         self._log_usage()
-        due: list[Message[Any]] = []
-        if machine.state.level >= levels.HAS_QUOTA:
-            due += self._due_report(memory)
-            due += [*self._due_adaptation(), *self._due_eviction()] if raft.is_leader else []
+        due: list[Message[Any]] = [*self._due_report(memory)]
+        if raft.is_leader:
+            due += [*self._due_adaptation(), *self._due_eviction()]
         self._seen_memory, self._is_pending = memory, bool(due) or self._fewer_since_ns is not None
         self._none_due_at = None if self._is_pending else looked_at
         return due
@@ -94,20 +93,10 @@ class QuotaKeeper:
     @property
     def awaits_first_quota(self) -> bool:
         """Whether this replica leads a new cluster and is about to set the cluster's first quota."""
-        machine = self._machine
-        return (
-            self._is_new_cluster
-            and machine.system.quota is None
-            and machine.state.level >= levels.HAS_QUOTA
-            and bool(self.capacities())
-        )
+        return self._is_new_cluster and self._machine.system.quota is None and bool(self.capacities())
 
     def capacities(self) -> dict[Member, int]:
-        """Return the largest safe state size of each member whose memory is known.
-
-        Members report their memory only once the cluster has reached feature level 3 (``levels.HAS_QUOTA``). Until
-        then, the result has only this member.
-        """
+        """Return the largest safe state size of each member whose memory is known."""
         reported, me = self._machine.system.memory, self._raft.me
         known = {
             member: reported.get(member.peer_id) or (self.own_memory() if member == me else None)

@@ -22,7 +22,6 @@ from tauraft.server.state_machine import (
     Trials,
     TrialState,
     judge,
-    levels,
     may_pass_later,
     may_replace,
 )
@@ -90,7 +89,7 @@ class Upgrades:
         system, agreed = self._machine.system, self.offers.agreed(has_waited)
         self._retrials = {name: row for name, row in self._retrials.items() if name in agreed}
         steps = {name: self._next_step(name, versions, ticks) for name, versions in agreed.items()}
-        for name, trial in system.trials.items() if self._machine.state.level >= levels.ROLLS_BACK else ():
+        for name, trial in system.trials.items():
             if name in system.manifest and self.offers.is_declined((name, trial.version, trial.digest)):
                 steps[name] = _ending(name, trial)
         return [step for step in steps.values() if step is not None]
@@ -125,9 +124,7 @@ class Upgrades:
     def _activation(self, name: str, version: int, digest: bytes) -> Activate:
         return Activate(name, version, digest, self._registry.package_of(name, version))
 
-    def _migration(self, name: str, trial: Trial) -> Activate | BeginMigration:
-        if self._machine.state.level < levels.ROLLS_BACK:
-            return self._activation(name, trial.version, trial.digest)
+    def _migration(self, name: str, trial: Trial) -> BeginMigration:
         handles_ends = bool(self._registry.class_of(name, trial.version).session_ended_handlers())
         return BeginMigration(name, trial.number, self._registry.package_of(name, trial.version), handles_ends)
 

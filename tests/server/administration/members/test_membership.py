@@ -109,22 +109,18 @@ async def test_leadership_is_not_handed_to_a_voter_that_is_gone(world: World) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("removes_leader", [False, True])
 @pytest.mark.simulation(seed=1)
-async def test_the_rows_of_a_removed_member_are_deleted_from_level_3_on(
-    world: World, level: int, removes_leader: bool
-) -> None:
+async def test_the_rows_of_a_removed_member_are_deleted(world: World, removes_leader: bool) -> None:
     for node in world.nodes:
-        node.memory, node.newest_level = MemoryRow(1 << 30, 1), level
+        node.memory = MemoryRow(1 << 30, 1)
     world.start_all()
     await trio.sleep(10)
     leader = await world.wait_for_leader()
     removed = leader if removes_leader else next(node for node in world.nodes if node is not leader)
-    assert (removed.peer_id in leader.replica.machine.system.memory) == (level == 3)
+    assert removed.peer_id in leader.replica.machine.system.memory
     await leader.administration.call("remove_server", {"peer_id": removed.peer_id})
     await trio.sleep(10)
     others = {node.peer_id: node.replica.machine.system for node in world.nodes if node is not removed}
     for system in others.values():
-        assert set(system.replicas) == {*others, *([removed.peer_id] if level == 2 else [])}
-        assert set(system.memory) == (set(others) if level == 3 else set())
+        assert set(system.replicas) == set(system.memory) == set(others)

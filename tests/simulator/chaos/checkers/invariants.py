@@ -1,7 +1,8 @@
 """Attaches the checkers of each step to every simulated replica that this process opens.
 
 ``durability`` checks the writes, messages and commits. ``hold_tables`` and ``snapshots`` check the state after each
-entry. ``reads`` checks a leader's pending reads, and ``stopped`` the role of a replica that applies nothing. They draw no
+entry. ``reads`` checks a leader's pending reads, and ``stopped`` the role of a replica that applies nothing.
+``low_levels`` checks what a leader proposes before it has raised the level. They draw no
 random number and take no simulated time, so a seed has the same course with and without them.
 
 A replica is simulated if it has a ``SimulatedClock``. That covers ``run_world``, ``SimulatedCluster``, the orchestrator's
@@ -24,6 +25,7 @@ from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.storage.memory_file_system import MemoryFileSystem
 from tests.simulator.chaos.checkers.durability import Durability, Replication, note_damage
 from tests.simulator.chaos.checkers.hold_tables import HoldTables
+from tests.simulator.chaos.checkers.low_levels import check_appended
 from tests.simulator.chaos.checkers.reads import check_pending_reads
 from tests.simulator.chaos.checkers.snapshots import Results, SnapshotReader
 from tests.simulator.chaos.checkers.stopped import check_stopped
@@ -71,6 +73,7 @@ def attach_checkers(replica: Any) -> None:
     _after(replica.log.store, "reset_at", lambda _, *written: durability.reset(*written))
     _after(replica.log.store, "compact_prefix", lambda *_: durability.rehearse_power_cut())
     _after(replica.output._outbox, "send", lambda _, messages: durability.sent(messages))
+    _after(replica.proposer, "_append", lambda _, batch: check_appended(replica, batch))
     _after(machine, "apply", applied)
     _after(replica.roster, "note_leader", lambda *_: check_stopped(replica))  # after each change of role
     _after(replica.applying, "stop", lambda *_: check_stopped(replica))

@@ -47,7 +47,8 @@ _PLAIN: Final = Plan(
     hazards=(),
     favourites=(),
 )
-_LEVEL_7: Final = replace(_PLAIN, first_release=1)  # every member runs the handlers of third-party plugins
+_PREVIOUS: Final = replace(_PLAIN, first_release=1)
+_LEVEL_7: Final = replace(_PREVIOUS, is_at_level_7=True)  # every member runs the handlers of third-party plugins
 _PODS: Final = replace(_PLAIN, is_orchestrated=True)
 _LEDGER: Final = replace(_PLAIN, ledger_release=1)  # the steps install the later releases
 
@@ -118,24 +119,13 @@ _PLANS: Final = (
         ),
     ),
     ForcedPlan(
-        "gaps-at-level-7",
-        _LEVEL_7,
-        (
-            gaps.cross_a_gap_with_schedules_alone,
-            gaps.cross_a_gap_with_recurring_timers,
-            gaps.cross_a_gap_during_a_failover,
-        ),
-        plugins=(gaps.Auctions,),
-    ),
-    ForcedPlan(
         "gaps",
         _PLAIN,
-        (gaps.in_lanes(gaps.cross_a_gap_with_recurring_timers), gaps.in_lanes(gaps.cross_a_gap_during_a_failover)),
+        (gaps.cross_a_gap_with_recurring_timers, gaps.cross_a_gap_during_a_failover),
         plugins=(gaps.Auctions,),
     ),
-    ForcedPlan("backlog-at-level-7", _LEVEL_7, (gaps.overload_cron_beside_a_plugin,), plugins=(gaps.Auctions,)),
-    ForcedPlan("backlog", _PLAIN, (gaps.in_lanes(gaps.overload_cron_beside_a_plugin),), plugins=(gaps.Auctions,)),
-    ForcedPlan("broken-locks", _LEVEL_7, (holds.break_locks_around_an_upgrade,)),
+    ForcedPlan("backlog", _PLAIN, (gaps.overload_cron_beside_a_plugin,), plugins=(gaps.Auctions,)),
+    ForcedPlan("broken-locks", _PREVIOUS, (holds.break_locks_around_an_upgrade,)),
     ForcedPlan(
         "renewals",
         _PLAIN,
@@ -203,6 +193,7 @@ _PLANS: Final = (
         replace(_PLAIN, first_release=0),
         (upgrades.upgrade_twice_during_a_cron_run, upgrades.downgrade_a_follower),
     ),
+    ForcedPlan("old-data", _LEVEL_7, (upgrades.upgrade_while_stopped,)),
     ForcedPlan(
         "migration-under-load",
         _LEDGER,

@@ -1,4 +1,4 @@
-"""Provides the steps that cross long gaps with more timers than one entry fires (SAFETY 106, 107 and 124).
+"""Provides the steps that cross long gaps with more timers than one entry fires (SAFETY 107 and 124).
 
 The application judges by its own records: when each run started by the real time, and what its plugin has seen.
 """
@@ -25,7 +25,7 @@ from tauraft.server.replica.proposing import pacing
 from tauraft.server.state_machine import AT_ONCE
 from tauraft.simulator.world import World
 from tauraft_primitives.cron.handle import AsyncTick
-from tests.simulator.chaos.forced.script import Stage, Step, forces, without_workload
+from tests.simulator.chaos.forced.script import Stage, forces, without_workload
 
 HOUR_S: Final = 3_600
 PERIOD_S: Final = 600
@@ -218,20 +218,7 @@ def _length_s(random: Random) -> float:
     return random.choice((2, 12, 60)) * HOUR_S + random.uniform(0, PERIOD_S)
 
 
-def in_lanes(step: Step) -> Step:
-    """Return one of the following steps for level 8, where timers fire in passes, and no present is logged."""
-    return forces("pass of timers left for a later entry")(step.action)
-
-
-@forces("present logged after a gap", "present seen by third-party plugins")
-@without_workload
-async def cross_a_gap_with_schedules_alone(stage: Stage) -> None:
-    application = Application(stage, MANY)
-    async with application.running():
-        await application.cross(stage.random.choice(GAPS), _length_s(stage.random))
-
-
-@forces("plugin kept from replaying a gap")
+@forces("pass of timers left for a later entry")
 @without_workload
 async def cross_a_gap_with_recurring_timers(stage: Stage) -> None:
     application = Application(stage, MANY)
@@ -243,7 +230,7 @@ async def cross_a_gap_with_recurring_timers(stage: Stage) -> None:
         assert firings < 30 * HOUR_S / PERIOD_S, f"a recurring timer has fired {firings} times"
 
 
-@forces("present logged after a gap")
+@forces("pass of timers left for a later entry")
 async def cross_a_gap_during_a_failover(stage: Stage) -> None:
     """Lose the leader during the catch-up, beside the usual clients and chains of deadlines."""
     application, random = Application(stage, 2 * MANY), stage.random
@@ -253,10 +240,10 @@ async def cross_a_gap_during_a_failover(stage: Stage) -> None:
         await application.cross(random.choice(GAPS), _length_s(random), fault)
 
 
-@forces("present logged after a gap")
+@forces("pass of timers left for a later entry")
 @without_workload
 async def overload_cron_beside_a_plugin(stage: Stage) -> None:
-    """Give cron more ticks than slow links let it fire, until it gives up its backlog. Nobody may be suspended."""
+    """Give cron more ticks than slow links let it fire. Nobody may be suspended."""
     names = [str(number) for number in range(4 * MANY)]
     async with stage.program() as (_, cluster):
         await cluster.submit(Auctions.open(0, MANY, True))
