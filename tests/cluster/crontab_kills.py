@@ -17,7 +17,6 @@ import argparse
 import os
 import secrets
 import socket
-import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -32,6 +31,7 @@ import psutil
 import tauraft
 from tauraft_primitives.cron.messages import TickRow
 from tests.polling import wait_until
+from tools.quick_python import QuickPython
 
 NAMESPACE = "/raft/crontab"
 DELIVERIES = ("at_most_once", "at_least_once")
@@ -54,7 +54,7 @@ class Process:
     def start(self) -> None:
         self.home = Path(tempfile.mkdtemp(dir=self._directory))
         with (self.home / "log").open("w") as log:
-            self.process = subprocess.Popen(
+            self.process = QuickPython(
                 [sys.executable, "-m", "tauraft", *self._arguments],
                 env=self._env | {"HOME": str(self.home)}, cwd=self.home, stdout=log, stderr=log,
             )  # fmt: skip
@@ -154,7 +154,9 @@ def _free_addresses(count: int) -> list[str]:
 def _kill(victims: Sequence[Process]) -> None:
     for victim in victims:
         victim.kill()
-    wait_until(lambda: not any(victim.descendants() for victim in victims), "no child is left behind", timeout_s=20)
+    wait_until(
+        lambda: not any(victim.descendants() for victim in victims), "no child is left behind", timeout_s=TIMEOUT_S
+    )
 
 
 def _is_short(job: str) -> bool:

@@ -27,6 +27,8 @@ from tools.quick_python import QuickPython, run
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 30.0
+# A session with this TTL outlasts every test. If its holds are released at all, the expiry was not the reason.
+ENDLESS_TTL_S = 3_600
 
 
 class WorkerError(Exception):

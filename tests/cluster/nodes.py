@@ -49,7 +49,7 @@ class Nodes:
 
     def voters(self, *names: str, **options: Any) -> list[tauraft.Cluster]:
         """Start members, wait until all of them are voters, and return them with the leader first."""
-        made = self.start(*names, **options)
+        made = self.start(*names, **{"expect": len(names), **options})  # without it, the founder promotes the others
         wait_until(lambda: roles(made[0]) == ["voter"] * len(made), "all are voters")
         wait_until(lambda: len({c.leader and c.leader.peer_id for c in made} - {None}) == 1, "all name one leader")
         wait_until(lambda: "learner" not in {c.state for c in made}, "each has heard that it votes")

@@ -11,6 +11,7 @@ import pytest
 
 import tauraft
 from tests.polling import wait_until
+from tools.quick_python import QuickPython
 
 MEMBER = """
 import os, signal, sys, tauraft
@@ -25,14 +26,15 @@ with cluster:
 
 @pytest.mark.slow
 def test_a_repeat_waits_while_its_voter_is_frozen_and_begins_once_it_is_killed(tmp_path):
+    (script := tmp_path / "member.py").write_text(MEMBER)
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
         peers = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
     with ExitStack() as stack:
         members = {}
         for number, address in enumerate(peers):
-            command = [sys.executable, "-c", MEMBER, str(tmp_path / str(number)), address, *peers]
-            member = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            command = [sys.executable, script, str(tmp_path / str(number)), address, *peers]
+            member = stack.enter_context(QuickPython(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             stack.callback(member.kill)
             members[member.pid] = member
         assert all(member.stdout.readline() for member in members.values())

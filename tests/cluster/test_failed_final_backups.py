@@ -53,9 +53,8 @@ except tauraft.Shutdown as error:
 def test_a_failed_final_backup_is_reported(processes: Processes, source: str, code: int) -> None:
     (url := processes.directory / "backups").mkdir()
     data_dir = str(processes.directory / "node")
-    program = processes.start(
-        ["-c", PRELUDE + source], TAURAFT_BACKUP_URL=str(url), TAURAFT_DATA_DIR=data_dir, TAURAFT_EXPECT="1"
-    )
+    processes.environment |= {"TAURAFT_BACKUP_URL": str(url), "TAURAFT_DATA_DIR": data_dir, "TAURAFT_EXPECT": "1"}
+    program = processes.script(PRELUDE + source)
     program.line()
     url.rename(url.with_name("away"))
     with tauraft.Client("/raft/test", data_dir=data_dir) as client:

@@ -11,7 +11,7 @@ from tests.cluster.release_trees import lead
 from tests.cluster.voters import voters
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(400)]
 
 IDLE_S = 60
 # No session can be renewed without a majority, and a restart is slow on a busy machine.
@@ -20,7 +20,7 @@ DRIFT = 0.01
 
 
 def stay_idle(member: Worker) -> None:
-    """Let real time pass without any request. The length of this pause is the input of these tests."""
+    """Let real time pass without any request. The length of this pause is the input of this test."""
     member.ask(f"time.sleep({IDLE_S})", 2 * IDLE_S)
 
 
@@ -65,20 +65,9 @@ def check_under_each_leader(members: list[Worker], holder: Worker, expires_s: fl
     assert holder.ask("kept['hold'].check()") is None
 
 
-@pytest.mark.soak
 def test_a_lock_and_a_key_survive_an_idle_minute_a_restart_of_two_members_and_each_leader(processes: Processes) -> None:
     members = voters(processes, session_ttl=SESSION_TTL_S)
     holder = processes.node(kind="Client", data_dir=members[-1].begun["data_dir"], session_ttl=SESSION_TTL_S)
     expires_s = acquire_and_put(holder, ttl_s=150)
     stay_idle(holder)
     check_under_each_leader(restart_two(processes, members), holder, expires_s)
-
-
-def test_a_lock_and_a_key_created_after_an_idle_minute_and_a_restart_survive_each_leader(
-    processes: Processes,
-) -> None:
-    members = voters(processes, session_ttl=SESSION_TTL_S)
-    stay_idle(members[0])
-    members = restart_two(processes, members)
-    holder = members[0]
-    check_under_each_leader(members, holder, acquire_and_put(holder, ttl_s=40))

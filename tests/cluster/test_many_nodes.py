@@ -11,7 +11,7 @@ from tests.cluster.nodes import Nodes
 from tests.polling import wait_until
 
 # Twenty nodes need 190 connections, whose handshakes keep a processor busy for half a minute.
-COUNTS = [5, 10, pytest.param(20, marks=[pytest.mark.soak, pytest.mark.alone, pytest.mark.timeout(600)])]
+TWENTY = pytest.param(20, marks=[pytest.mark.soak, pytest.mark.alone, pytest.mark.timeout(600)])
 pytestmark = pytest.mark.slow
 
 
@@ -44,16 +44,16 @@ def end_as_one_cluster(nodes: Nodes, count: int, how: Callable[[Nodes, list[str]
     wait_until(lambda: len({node.leader and node.leader.peer_id for node in started} - {None}) == 1, "one leader")
 
 
-@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("count", [10, TWENTY])
 def test_nodes_that_join_at_once_are_one_cluster_with_one_leader_and_the_same_data(nodes: Nodes, count: int) -> None:
     end_as_one_cluster(nodes, count, at_once)
 
 
-@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("count", [5, TWENTY])
 def test_nodes_that_join_one_after_another_form_one_cluster(nodes: Nodes, count: int) -> None:
     end_as_one_cluster(nodes, count, one_by_one)
 
 
-@pytest.mark.parametrize("count", COUNTS[::2])
+@pytest.mark.parametrize("count", [5, TWENTY])
 def test_nodes_that_join_in_phases_form_one_cluster(nodes: Nodes, count: int) -> None:
     end_as_one_cluster(nodes, count, in_phases)

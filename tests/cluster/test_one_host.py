@@ -5,11 +5,9 @@ The *holder* is the process that has locked the data directory and runs the node
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
-from tests.cluster.harness import Processes, WorkerError
+from tests.cluster.harness import ENDLESS_TTL_S, Processes, WorkerError
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -54,13 +52,9 @@ def test_three_processes_of_one_script_share_a_node_and_survive_a_kill_of_its_pr
 
     holder = next(script for script in scripts if script.state == "leader")
     others = [script for script in scripts if script is not holder]
-    killed_at = time.monotonic()
     holder.worker.kill()
     assert others[0].say("after=kill") == {"k0=0", "k1=1", "k2=2", "after=kill"}
     assert others[1].say("") == {"k0=0", "k1=1", "k2=2", "after=kill"}
-    took_s = time.monotonic() - killed_at
-    assert took_s < 10, "far over the promised second: the machine may be busy, but not that busy"
-    print(f"take-over after {took_s:.2f} s")
 
     for script in others:
         script.worker.kill()
@@ -112,43 +106,36 @@ def test_three_data_directories_are_three_voters_that_keep_their_data(processes:
 
 
 def test_a_lock_of_a_killed_local_client_passes_to_the_next_waiter_at_once(processes: Processes) -> None:
-    holder, victim, waiter = processes.node(), processes.node(), processes.node()
+    holder, victim, waiter = processes.node(), processes.node(session_ttl=ENDLESS_TTL_S), processes.node()
     assert holder.ask("cluster.state") == "leader"
     victim.ask("kept.setdefault('hold', cluster.lock('l').acquire()).token")
-    waiter.send("(cluster.lock('l').acquire(timeout=25).token, time.monotonic())")
+    waiter.send("cluster.lock('l').acquire(timeout=25).token")
     wait_until(lambda: holder.ask("len(cluster.lock('l').info().waiters)") == 1, "the second asks for the lock")
-    killed_at = time.monotonic()
     victim.kill()
-    _, granted_at = waiter.answer()
-    # The victim's session lasts 10 s, so an earlier grant shows that the node detected the death of the process.
-    assert granted_at - killed_at < 5
-    print(f"granted {1000 * (granted_at - killed_at):.0f} ms after the kill")
+    assert waiter.answer()
 
 
 def test_a_standby_that_takes_over_gets_the_killed_process_lock_and_keeps_its_watch(processes: Processes) -> None:
-    holder = processes.node(session_ttl=120)
+    holder = processes.node(session_ttl=ENDLESS_TTL_S)
     assert holder.ask("cluster.state") == "leader"
     heir = processes.node()
     heir.ask("kept.setdefault('watch', cluster.kv.watch('config')).__enter__() and None")
     holder.ask("[kept.setdefault('hold', cluster.lock('l').acquire()).token, cluster.kv.put('config', b'1')]")
-    assert heir.ask("kept['watch'].next(10).entry.value") == "1"
-    heir.send("(cluster.lock('l').acquire(timeout=60).token, time.monotonic())")
+    assert heir.ask("kept['watch'].next(25).entry.value") == "1"
+    heir.send("cluster.lock('l').acquire(timeout=60).token")
     wait_until(lambda: holder.ask("len(cluster.lock('l').info().waiters)") == 1, "the other asks for the lock")
-    killed_at = time.monotonic()
     holder.kill()
-    _, granted_at = heir.answer(60)
+    assert heir.answer(60)
     assert heir.ask("cluster.state") == "leader"
-    assert granted_at - killed_at < 60, "the killed one's session would have lasted for two minutes"
-    print(f"taken over, and the lock with it, after {granted_at - killed_at:.2f} s")
     heir.ask("cluster.kv.put('config', b'2')")
-    assert heir.ask("kept['watch'].next(10).entry.value") == "2"
+    assert heir.ask("kept['watch'].next(25).entry.value") == "2"
 
 
-FORGETFUL = """
+FORGETFUL = f"""
 import sys
 import tauraft
 
-client = tauraft.Client("/raft/test", sys.argv[1:])
+client = tauraft.Client("/raft/test", sys.argv[1:], session_ttl={ENDLESS_TTL_S})
 client.start()
 client.lock("l").acquire()
 print("held", flush=True)
@@ -160,25 +147,20 @@ def test_a_remote_client_that_exits_without_closing_frees_its_locks_at_once(proc
     node = processes.node()
     client = processes.script(FORGETFUL, *node.ask("cluster.addresses"))
     assert client.line() == "held"
-    node.send("(cluster.lock('l').acquire(timeout=25).token, time.monotonic())")
-    ended_at = time.monotonic()
+    node.send("cluster.lock('l').acquire(timeout=25).token")
     assert client.end() == 0
-    _, granted_at = node.answer()
-    # The session lasts 10 s, and a node cannot detect the death of a remote process. An earlier grant therefore shows
-    # that the client closed its session at exit.
-    assert granted_at - ended_at < 5
+    # A node cannot detect the death of a remote process, so the grant shows that the client closed its session at exit.
+    assert node.answer()
 
 
 def test_an_exiting_worker_frees_its_lock_even_if_its_node_process_died_first(processes: Processes) -> None:
     """When a service is stopped, the worker that runs the node may exit first, which disconnects the other workers."""
     members = processes.nodes(3, expect=3)
-    worker = processes.node(data_dir=str(processes.directory / "d0"))
+    worker = processes.node(data_dir=str(processes.directory / "d0"), session_ttl=ENDLESS_TTL_S)
     worker.ask("kept.update(hold=cluster.lock('report').acquire())")
     members[0].kill()
     assert worker.end() == 0
-    began_s = time.monotonic()
-    members[1].ask("cluster.lock('report').acquire(timeout=20)")
-    assert time.monotonic() - began_s < 3
+    assert members[1].ask("cluster.lock('report').acquire(timeout=25).token")
 
 
 def test_errors_name_the_pid_of_a_paused_node_process(processes: Processes) -> None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import socket
-import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 import tauraft
+from tests.polling import wait_until
+from tools.quick_python import QuickPython
 
 KEY = bytes(range(32))
 WORKER = f"""
@@ -30,24 +30,24 @@ with client, client.queue("mail").claim(timeout=None):
     "is_local", [pytest.param(True, marks=pytest.mark.slow), pytest.param(False, marks=pytest.mark.soak)]
 )
 def test_an_item_kills_as_many_workers_as_it_has_attempts(is_local: bool, tmp_path: Path) -> None:
+    (script := tmp_path / "worker.py").write_text(WORKER)
+    data_dir = str(tmp_path / "node")
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     with ExitStack() as stack:
-        options = {"listen": address, "encryption_key": KEY, "expect": 1, "data_dir": tmp_path}
+        options = {"listen": address, "encryption_key": KEY, "expect": 1, "data_dir": data_dir}
         cluster = stack.enter_context(tauraft.Cluster("/raft/test", **options))
         workers = []
         for _ in range(4):
-            command = [sys.executable, "-c", WORKER, "" if is_local else address, str(tmp_path)]
-            workers.append(stack.enter_context(subprocess.Popen(command)))
+            command = [sys.executable, script, "" if is_local else address, data_dir]
+            workers.append(stack.enter_context(QuickPython(command)))
             stack.callback(workers[-1].kill)
-        mail, deadline = cluster.queue("mail", max_attempts=3), time.monotonic() + 60
-        while cluster.sql("SELECT count(*) FROM tauraft_queues_waiters").rows[0][0] < len(workers):
-            assert time.monotonic() < deadline, "the workers do not wait"
-            time.sleep(0.1)
+        mail, waiters = cluster.queue("mail", max_attempts=3), "SELECT count(*) FROM tauraft_queues_waiters"
+        wait_until(lambda: cluster.sql(waiters).rows[0][0] == len(workers), "all workers wait", every_s=0.1)
         mail.put("poison")
-        while not mail.dead():
-            assert time.monotonic() < deadline, "the item was not dead-lettered"
-            time.sleep(0.1)
+        wait_until(mail.dead, "the item is dead-lettered", timeout_s=60)
         assert mail.dead()[0].history == ("session lost",) * 3
-        assert sorted(str(worker.poll()) for worker in workers) == ["7", "7", "7", "None"]
+        # A process's socket closes before its parent can collect the exit code.
+        wait_until(lambda: [worker.poll() for worker in workers].count(7) == 3, "three workers have died")
+        assert [worker.poll() for worker in workers].count(None) == 1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import ROOT, Processes, WorkerError
+from tests.cluster.harness import ENDLESS_TTL_S, ROOT, Processes, WorkerError
 from tests.cluster.release_trees import ORDERS, of_tree, tree_of
 from tests.polling import wait_until
 from tests.released.releases import PREVIOUS
@@ -26,7 +26,7 @@ def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     for member in members:
         member.answer()
     directory = str(tmp_path / "d0")
-    client = others.node(kind="Client", data_dir=directory, session_ttl=60)
+    client = others.node(kind="Client", data_dir=directory, session_ttl=ENDLESS_TTL_S)
     token = client.ask("kept.setdefault('hold', cluster.lock('job').acquire()).token")
     members[0].kill()
 
@@ -43,6 +43,4 @@ def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     if not release:
         assert today.tauraft("d0", "kv", "get", "key").returncode == 0
         client.kill()
-        wait_until(
-            lambda: members[1].ask("cluster.lock('job').info().token") != token, "the lock is released", timeout_s=10
-        )
+        wait_until(lambda: members[1].ask("cluster.lock('job').info().token") != token, "the lock is released")

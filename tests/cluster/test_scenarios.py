@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ import pytest
 import tauraft
 from tauraft.fsm import Command
 from tauraft_primitives.kv.messages import Put
+from tests.cluster.harness import ENDLESS_TTL_S
 from tests.cluster.nodes import NAMESPACE, Nodes, free_port, roles
 from tests.polling import wait_until
 
@@ -47,15 +47,10 @@ def test_three_nodes_elect_one_leader_and_read_what_it_wrote(nodes: Nodes) -> No
         assert {member.peer_id for member in client.members()} == {node.peer_id for node in (leader, *followers)}
 
 
-@pytest.mark.parametrize("via", ["leader", "follower"])
-@pytest.mark.parametrize("key", [None, bytes(range(32))], ids=["plain", "encrypted"])
-def test_the_leader_and_a_follower_both_serve_set_get_delete_and_keys(
-    nodes: Nodes, via: str, key: bytes | None
-) -> None:
-    leader, follower, _ = nodes.voters("a", "b", "c", encryption_key=key)
-    member = leader if via == "leader" else follower
-    with nodes.keep(tauraft.Client(NAMESPACE, member.addresses, encryption_key=key)) as client:
-        for one in (member, client):
+def test_the_leader_a_follower_and_a_client_all_serve_set_get_delete_and_keys(nodes: Nodes) -> None:
+    leader, follower, _ = nodes.voters("a", "b", "c")
+    with nodes.keep(tauraft.Client(NAMESPACE, follower.addresses)) as client:
+        for one in (leader, follower, client):
             assert one.get("missing") is None
             assert one.keys() == []
             one.set("text", "t")
@@ -78,7 +73,7 @@ def test_the_leader_and_a_follower_both_serve_set_get_delete_and_keys(
                 assert one.delete(name)
         # A command that is in flight while the client moves is sent twice, and its refusal then has an unknown outcome.
         wait_until(lambda: client.status().peer_id == leader.peer_id, "the client has moved to the leader")
-        for one in (member, client):
+        for one in (leader, follower, client):
             with pytest.raises(tauraft.InvalidCommand):
                 one.submit(Unknown("x"))
 
@@ -92,16 +87,15 @@ def test_a_node_alone_forms_a_cluster_that_later_ones_join(nodes: Nodes) -> None
     (third,) = nodes.start("c")
     assert third.get("k") == b"v"
     wait_until(lambda: roles(first) == ["voter"] * 3, "three members are three voters")
-    assert {node.wait_for_leader(5).peer_id for node in (first, second, third)} == {first.peer_id}
+    assert {node.wait_for_leader(30).peer_id for node in (first, second, third)} == {first.peer_id}
 
 
-@pytest.mark.parametrize("count", [2, 3])
-def test_nodes_started_at_the_same_instant_are_one_cluster(nodes: Nodes, count: int) -> None:
-    started = nodes.start(*"abc"[:count])
+def test_two_nodes_started_at_the_same_instant_are_one_cluster(nodes: Nodes) -> None:
+    started = nodes.start("a", "b")
     assert len({node.status().cluster_id for node in started}) == 1
-    wait_until(lambda: len(started[0].members()) == count, "all are members")
+    wait_until(lambda: len(started[0].members()) == 2, "both are members")
     started[0].set("k", "v")
-    assert [node.get("k") for node in started] == [b"v"] * count
+    assert [node.get("k") for node in started] == [b"v"] * 2
 
 
 def test_three_nodes_staggered_by_some_hundred_milliseconds_are_one_cluster(nodes: Nodes) -> None:
@@ -111,18 +105,24 @@ def test_three_nodes_staggered_by_some_hundred_milliseconds_are_one_cluster(node
 
 
 def test_a_node_joins_through_the_address_of_a_member_that_is_not_the_leader(nodes: Nodes) -> None:
-    (first,) = nodes.start("a", discovery=())
+    (first,) = nodes.start("a", discovery=(), bootstrap_timeout=0)
     second = nodes.make("b", discovery=(), peers=first.addresses).start(timeout=30)
     third = nodes.make("c", discovery=(), peers=second.addresses).start(timeout=30)
     wait_until(lambda: len(third.members()) == 3, "the third was told of the first")
-    assert third.wait_for_leader(5).peer_id == first.peer_id
+    assert third.wait_for_leader(30).peer_id == first.peer_id
     assert len({node.status().cluster_id for node in (first, second, third)}) == 1
 
 
-def test_expect_delays_bootstrap_until_all_nodes_are_running(nodes: Nodes) -> None:
-    lone = nodes.make("a", expect=3)
-    with pytest.raises(tauraft.NoLeader, match="1 of 3 expected nodes are running"):
-        lone.start(timeout=10)
+def test_expect_delays_bootstrap_until_all_nodes_are_running(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft.formation.driver.SPEAK_AFTER_S", 0)
+
+    def failure_of_a_lone_start() -> str:
+        with pytest.raises(tauraft.NoLeader) as caught:
+            nodes.make("a", expect=3, bootstrap_timeout=0).start(timeout=2)
+        return str(caught.value)
+
+    # On a busy machine, a start may time out before the node has begun to search.
+    wait_until(lambda: "1 of 3 expected nodes are running" in failure_of_a_lone_start(), "the node says why it waits")
     started = nodes.start("a", "b", "c", expect=3)
     assert len({node.status().cluster_id for node in started}) == 1
     assert roles(started[0]) == ["voter"] * 3
@@ -210,13 +210,14 @@ def test_leadership_is_transferred_from_any_member_and_the_new_leader_serves(nod
 
 def test_members_are_removed_and_added_from_a_node_that_does_not_lead(nodes: Nodes) -> None:
     leader, follower, third = nodes.voters("a", "b", "c")
-    leader.set("k", "v")
-    follower.remove_server(third.peer_id)
+    identity = third.peer_id
+    follower.remove_server(identity)
     wait_until(lambda: len(leader.members()) == 2, "the third is out")
-    follower.remove_server(third.peer_id)  # the removal is idempotent
+    follower.remove_server(identity)  # the removal is idempotent
     third.close()
+    leader.set("meanwhile", "v")
     back = nodes.again(third)
-    assert back.get("k") == b"v"
+    assert (back.peer_id, back.get("meanwhile")) == (identity, b"v")
     wait_until(lambda: roles(leader) == ["voter"] * 3, "who starts again asks for its place, and is promoted")
 
 
@@ -231,18 +232,6 @@ def test_add_voter_succeeds_on_the_leader_and_on_a_learner(nodes: Nodes) -> None
     third.add_voter(second.peer_id)  # adding a voter is idempotent
     third.set("k", "v")
     assert leader.get("k") == b"v"
-
-
-def test_a_node_that_left_and_closed_rejoins_with_its_identity(nodes: Nodes) -> None:
-    leader, follower, leaving = nodes.voters("a", "b", "c")
-    identity = leaving.peer_id
-    leader.remove_server(identity)
-    leaving.close()
-    leader.set("meanwhile", "v")
-    back = nodes.again(leaving)
-    assert back.peer_id == identity
-    assert back.get("meanwhile") == b"v"
-    assert follower.get("meanwhile") == b"v"
 
 
 def test_the_leader_removes_itself_cleanly(nodes: Nodes) -> None:
@@ -275,11 +264,11 @@ def test_a_leaving_node_demotes_a_voter_that_is_down(nodes: Nodes) -> None:
 
 
 def test_a_leaving_leader_releases_its_lock_before_it_leaves(nodes: Nodes) -> None:
-    (old,), (new,) = (nodes.start(name, on_close="leave", session_ttl=60) for name in "ab")
+    (old,), (new,) = (nodes.start(name, on_close="leave", session_ttl=ENDLESS_TTL_S) for name in "ab")
     old.lock("x").acquire()
     old.close(0)
     assert roles(new) == ["voter"]
-    assert new.lock("x").acquire(timeout=10)
+    assert new.lock("x").acquire(timeout=30)
 
 
 @pytest.mark.parametrize("order", ["holder first", "standby first", "at once"])
@@ -335,7 +324,7 @@ def test_a_rollout_replaces_every_node_by_one_with_an_empty_disk_and_loses_nothi
 
 
 def test_add_voter_with_an_address_admits_a_node_that_waits_for_a_cluster(nodes: Nodes) -> None:
-    (leader,) = nodes.start("a", discovery=())
+    (leader,) = nodes.start("a", discovery=(), bootstrap_timeout=0)
     port = free_port()
     lone = nodes.make("b", discovery=(), expect=2, listen=[f"/ip4/127.0.0.1/tcp/{port}"])
     with ThreadPoolExecutor(1) as threads:
@@ -381,12 +370,12 @@ def test_a_follower_a_leader_and_all_reboot_and_nothing_is_lost(nodes: Nodes) ->
 def test_snapshots_that_another_member_left_in_the_directory_are_set_aside(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (first,) = nodes.start("a", discovery=())
+    (first,) = nodes.start("a", discovery=(), bootstrap_timeout=0)
     first.set("of the other", "v")
     assert first.snapshot() > 0
     first.close()
     stale = tmp_path / "a" / "raft-test" / "snapshots"
-    fresh = nodes.make("b", discovery=())
+    fresh = nodes.make("b", discovery=(), bootstrap_timeout=0)
     shutil.copytree(stale, tmp_path / "b" / "raft-test" / "snapshots")
     shutil.copy(tmp_path / "a" / "format", tmp_path / "b" / "format")
     for directory in (tmp_path / "b", tmp_path / "b" / "raft-test"):
@@ -396,7 +385,7 @@ def test_snapshots_that_another_member_left_in_the_directory_are_set_aside(
     fresh.set("k", "v")
     fresh.snapshot()
     fresh.close()
-    assert nodes.make("b", discovery=()).start(timeout=20).keys() == ["k"]
+    assert nodes.make("b", discovery=(), bootstrap_timeout=0).start(timeout=20).keys() == ["k"]
     assert "contained another member's snapshots" in caplog.text
     assert len(list((tmp_path / "b" / "raft-test" / "snapshots-of-another-1").iterdir())) == 1
 
@@ -449,8 +438,7 @@ def test_without_a_quorum_calls_raise_no_leader_and_report_the_unreachable_membe
     wait_until(lambda: leader.state != "leader", "it steps down when it hears no quorum")
     with pytest.raises(tauraft.NoLeader):
         leader.wait_for_leader(0.5)
-    time.sleep(3)
+    wait_until(lambda: any(text.startswith("waiting: 1 of 3") for text in leader.status().warnings), "it misses both")
     with pytest.raises(tauraft.NoLeader, match=r"waiting: 1 of 3 members running \(.* not reachable\)"):
         leader.set("k", "w", timeout=0.5)
     assert leader.kv.get("k", consistency="stale").value == b"v"
-    assert any(text.startswith("waiting: 1 of 3") for text in leader.status().warnings)

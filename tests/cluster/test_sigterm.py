@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import signal
-import time
 
 import pytest
 
 from tests.cluster.harness import Processes
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +15,7 @@ BY_HAND = """
 import signal, sys, time
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 import tauraft
-with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", session_ttl=60) as cluster:
+with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", session_ttl=3600) as cluster:
     with cluster.lock("x"):
         print("held", flush=True)
         for _ in range(6000):  # a signal that arrives just before a sleep is handled only after it
@@ -25,7 +25,7 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", session
 BLOCKING = """
 import sys, time
 import tauraft
-with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", session_ttl=60, signals=True) as cluster:
+with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", session_ttl=3600, signals=True) as cluster:
     with cluster.lock("x"):
         print("held", flush=True)
         cluster.queue("empty").claim(timeout=None)
@@ -37,7 +37,7 @@ import anyio
 import tauraft
 
 async def main():
-    given = {{"data_dir": sys.argv[1], "preset": "local", "session_ttl": 60, "signals": True}}
+    given = {{"data_dir": sys.argv[1], "preset": "local", "session_ttl": 3600, "signals": True}}
     async with tauraft.AsyncCluster("/raft/test", **given) as cluster, cluster.lock("x"):
         print("held", flush=True)
         await anyio.sleep(600)
@@ -52,13 +52,11 @@ anyio.run(main, backend="{loop}")
     ids=["by hand", "blocking", "asyncio", "trio"],
 )
 def test_a_program_that_exits_at_sigterm_frees_its_locks_at_once(processes: Processes, script: str) -> None:
-    nodes = processes.nodes(2)
+    other = processes.node()
     holder = processes.script(script, str(processes.directory / "d9"))
     assert holder.line() == "held"
-    before = time.monotonic()
     holder.signal(signal.SIGTERM)
-    assert nodes[0].ask("cluster.lock('x').acquire(timeout=30).token")
-    assert time.monotonic() - before < 30, "long before the session's 60 s are over"
+    assert other.ask("cluster.lock('x').acquire(timeout=25).token"), "the session would last for an hour"
     assert holder.process.wait(30) == 0
     assert "Traceback" not in holder.errors
 
@@ -94,8 +92,7 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", expect=
 def test_sigterm_cleanly_ends_a_program_that_waits_for_a_quorum(processes: Processes) -> None:
     waits = processes.script(STARTS, str(processes.directory / "d0"))
     assert waits.line() == "starts"
-    while "is waiting" not in waits.errors and waits.is_alive():
-        time.sleep(0.1)
+    wait_until(lambda: "is waiting" in waits.errors or not waits.is_alive(), "it logs that it waits")
     waits.signal(signal.SIGTERM)
     assert waits.process.wait(30) == 0
     assert "Traceback" not in waits.errors

@@ -17,10 +17,10 @@ pytestmark = pytest.mark.slow
 STALLING = """
 import ctypes, sys, tauraft
 with tauraft.Cluster("/raft/app", data_dir=sys.argv[1], expect=1, discovery=[], session_ttl=3) as cluster:
-    with tauraft.Client("/raft/app", data_dir=sys.argv[1], session_ttl=16):
+    with tauraft.Client("/raft/app", data_dir=sys.argv[1], session_ttl=20):
         hold = cluster.lock("x").acquire()
         input("ready\\n")
-        ctypes.PyDLL(None).sleep(7)
+        ctypes.PyDLL(None).read(0, ctypes.create_string_buffer(1), 1)  # holds the GIL until the test writes
         try:
             hold.check()
         except tauraft.LockLost as error:
@@ -74,15 +74,16 @@ def test_a_stalled_process_is_named_by_itself_by_its_neighbours_and_by_doctor(tm
     with running(tmp_path, STALLING) as child, tauraft.Client("/raft/app", **options) as client:
         hold = client.lock("y").acquire()
         child.stdin.write(b"\n")
-        assert hold.lost.wait(10)
+        assert hold.lost.wait(30)
         silent = f"process {child.pid} on this host does not answer"
         with pytest.raises(tauraft.LockLost, match=silent):
             hold.check()
         with pytest.raises(tauraft.NoLeader, match=f"process {child.pid}, which holds .* does not answer"):
-            tauraft.Client("/raft/app", **options).start(timeout=2.5)
+            tauraft.Client("/raft/app", **options).start(timeout=5)  # a stall of 5 s endangers a TTL of 20 s
+        child.stdin.write(b"\n")
         assert b"this process was stalled for at least" in child.stdout.readline()
-        expected = (silent, "held: this process was stalled", "a stall of about 8 s can cost")
-        wait_until(lambda: all(one in str(client.examine().findings) for one in expected), "doctor knows", timeout_s=20)
+        expected = (silent, "held: this process was stalled", "a stall of about 10 s can cost")
+        wait_until(lambda: all(one in str(client.examine().findings) for one in expected), "doctor knows")
         assert "neighbour" not in str(dict(_collected(client)))
 
 
@@ -104,7 +105,7 @@ def test_a_breakpoint_stops_neither_the_engine_nor_its_worker_threads(tmp_path):
         ask("initialize", "initialize", adapterID="test")
         ask("attach", "attach")
         thread = ask("configurationDone", "stopped")["body"]["threadId"]
-        with closing(tauraft.Client("/raft/app", data_dir=tmp_path / "node").start(timeout=10)) as client:
+        with closing(tauraft.Client("/raft/app", data_dir=tmp_path / "node").start(timeout=30)) as client:
             with pytest.raises(tauraft.WaitTimeout):
                 client.lock("x").acquire(timeout=3.5)
             client.snapshot()

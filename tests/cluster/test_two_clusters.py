@@ -38,7 +38,7 @@ def test_an_empty_cluster_dissolves_into_the_other_while_its_program_runs(proces
     stays = cluster_of(one)
     wait_until(lambda: cluster_of(other) == stays, "the empty cluster dissolves")
     assert other.ask("cluster.kv.get('greeting').value.decode()") == "hello"
-    assert other.ask("cluster.lock('nightly').acquire(timeout=5).token")
+    assert other.ask("cluster.lock('nightly').acquire(timeout=0).token")
     assert one.ask("len(cluster.members())") == 2
     assert not list(processes.directory.glob("d1/*.old-*")), "there was nothing to keep"
 
@@ -46,7 +46,7 @@ def test_an_empty_cluster_dissolves_into_the_other_while_its_program_runs(proces
 def split(processes: Processes) -> tuple[Worker, Worker, str, str]:
     """Start two clusters that both have data, wait until they report the split brain, and return both nodes and ids."""
     one = processes.node(data_dir=str(processes.directory / "d0"))
-    alone = processes.node(data_dir=str(processes.directory / "d1"), discovery=[])
+    alone = processes.node(data_dir=str(processes.directory / "d1"), discovery=[], bootstrap_timeout=0)
     for name, node in (("one", one), ("other", alone)):
         node.ask(f"cluster.kv.put('{name}', b'1') and cluster.kv.put('both', b'{name}') and None")
     alone.end()
@@ -137,7 +137,7 @@ def test_hosts_that_ran_alone_say_why_they_wait_and_serve_once_they_are_healed(p
     """Covers: SAFETY 109, 110."""
     directories = [str(processes.directory / f"d{number}") for number in range(2)]
     for directory in directories:
-        alone = processes.node(data_dir=directory, discovery=[])
+        alone = processes.node(data_dir=directory, discovery=[], bootstrap_timeout=0)
         alone.ask(f"cluster.kv.put('where', b'{directory}') and None")
         alone.end()
     nodes = [processes.begin(data_dir=directory, expect=2) for directory in directories]

@@ -13,6 +13,9 @@ from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
+TALLY = ["tests.simulator.chaos.tally:Tally"]
+ADD = "cluster.submit(__import__('tests.simulator.chaos.tally', fromlist=['Add']).Add('a', 1))"
+
 
 def fill(node: Worker) -> None:
     """Write keys and queue items, and take a lock and a claim that are still held when the backup is made."""
@@ -31,13 +34,11 @@ def test_a_backup_made_under_load_is_restored_as_a_new_cluster(processes: Proces
     fill(nodes[0])
     token = nodes[0].ask("kept['lock'].token")
     nodes[1].ask("kept.update(writes=Writes(cluster, 'w'))")
-    time.sleep(0.3)
-    before = nodes[1].ask("list(kept['writes'].acknowledged)")
+    before = wait_until(lambda: nodes[1].ask("kept['writes'].acknowledged[:]"), "some writes are acknowledged")
     backup = processes.directory / "app.tar"
     assert tauraft(processes, "backup", f"file://{backup}", directory="d2")["bytes"] == backup.stat().st_size
-    time.sleep(0.3)
     written = nodes[1].ask("kept['writes'].end()")
-    assert before and not written["errors"]
+    assert not written["errors"]
     for node in nodes:
         node.kill()
 
@@ -55,23 +56,22 @@ def test_a_backup_made_under_load_is_restored_as_a_new_cluster(processes: Proces
 
 
 def test_a_restored_copy_waits_for_its_running_original_until_heal_keeps_one(processes: Processes) -> None:
-    original = processes.node(data_dir=str(processes.directory / "d0"), expect=1)
+    original = processes.node(data_dir=str(processes.directory / "d0"), expect=1, plugins=TALLY)
     fill(original)
+    assert original.ask(ADD) == 1
     backup, peers = str(processes.directory / "app.tar"), original.ask("list(cluster.addresses)")
     tauraft(processes, "backup", backup, directory="d0")
+    assert original.ask(ADD) == 2
     tauraft(processes, "restore", backup, "--hold-off", "0", directory="copy")
-    copy = processes.begin(data_dir=str(processes.directory / "copy"), peers=peers)
+    copy = processes.begin(data_dir=str(processes.directory / "copy"), peers=peers, plugins=TALLY)
     wait_until(lambda: "was restored or recovered, but" in copy.errors, "the copy logs why it waits")
     doctor = processes.tauraft("copy", "doctor")
     assert doctor.returncode == 1 and "was restored or recovered, but" in doctor.stdout
     tauraft(processes, "heal", "--keep", original.ask("cluster.status().cluster_id"), directory="copy")
     wait_until(lambda: original.ask("len(cluster.members())") == 2, "the copy has joined")
     # The copy has had no session, so there is no hold-off.
-    assert original.ask("cluster.lock('other').acquire(timeout=2).token") > 0
-
-
-TALLY = ["tests.simulator.chaos.tally:Tally"]
-ADD = "cluster.submit(__import__('tests.simulator.chaos.tally', fromlist=['Add']).Add('a', 1))"
+    assert original.ask("cluster.lock('other').acquire(timeout=0).token") > 0
+    assert original.ask(ADD) == 3, "the plugin has the rows of the chosen cluster"
 
 
 def test_a_plugin_is_retired_while_its_cluster_works_and_members_start_without_it(processes: Processes) -> None:
@@ -108,20 +108,6 @@ def test_recover_without_a_missing_plugin_lets_the_node_start_again(processes: P
     again.kill()
     with_it = processes.node(data_dir=data_dir, plugins=TALLY)
     assert with_it.ask(ADD) == 1, "it begins anew"
-
-
-def test_heal_keeps_the_plugins_rows_of_the_chosen_cluster(processes: Processes) -> None:
-    original = processes.node(data_dir=str(processes.directory / "d0"), expect=1, plugins=TALLY)
-    assert original.ask(ADD) == 1
-    backup, peers = str(processes.directory / "app.tar"), original.ask("list(cluster.addresses)")
-    tauraft(processes, "backup", backup, directory="d0")
-    assert original.ask(ADD) == 2
-    tauraft(processes, "restore", backup, "--hold-off", "0", directory="copy")
-    copy = processes.begin(data_dir=str(processes.directory / "copy"), peers=peers, plugins=TALLY)
-    wait_until(lambda: "was restored or recovered, but" in copy.errors, "the copy logs why it waits")
-    tauraft(processes, "heal", "--keep", original.ask("cluster.status().cluster_id"), directory="copy")
-    wait_until(lambda: original.ask("len(cluster.members())") == 2, "the copy has joined")
-    assert original.ask(ADD) == 3
 
 
 def test_restore_and_recover_keep_the_rows_of_a_plugin_that_they_lack(processes: Processes) -> None:

@@ -12,6 +12,6 @@ ROLES = "[m.role for m in cluster.members()]"
 
 def voters(processes: Processes, count: int = 3, **options: Any) -> list[Worker]:
     """Start ``count`` members, wait until all of them are voters, and return them with the leader first."""
-    started = processes.nodes(count, **options)
+    started = processes.nodes(count, **{"expect": count, **options})
     wait_until(lambda: started[0].ask(ROLES) == ["voter"] * count, "all founders become voters")
     return sorted(started, key=lambda node: not node.ask("cluster.is_leader"))
