@@ -76,8 +76,9 @@ def to_json(one: Operation) -> str:
     return json.dumps(values)
 
 
-def operations(file: Path) -> list[Operation]:
-    lines = [json.loads(line) for line in file.read_text().splitlines()]
+def operations(file: Path, last: int = 0) -> list[Operation]:
+    """Return the operations in ``file``, or only the ``last`` ones. A line that is still being written is left out."""
+    lines = [json.loads(line) for line in file.read_text().split("\n")[:-1][-last:]]
     return [Operation(*values, Known(known)) for *values, known in lines]
 
 

@@ -74,12 +74,19 @@ class Faulty:
             self.hosts.end()
 
     def round(self) -> str:
-        """Inject one random fault, let the cluster recover, and return the fault's name."""
+        """Inject one random fault, wait until each client writes again, and return the fault's name."""
         fault = self.random.choice(FAULTS)
         with fault(self):
             time.sleep(self.random.uniform(0.5, 4))
-        self.ends.append((fault.__name__, time.monotonic()))
-        time.sleep(BACK_S)
+        over_s = time.monotonic()
+        self.ends.append((fault.__name__, over_s))
+        for file in self._files:
+            wait_until(
+                lambda file=file: any(_is_write_after(one, over_s) for one in operations(file, last=50)),
+                f"{file.name} writes again",
+                timeout_s=90,
+                every_s=0.2,
+            )
         return fault.__name__
 
     def check(self) -> History:

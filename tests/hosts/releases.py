@@ -192,8 +192,11 @@ class Round:
     def end(self) -> None:
         self.hosts.end()
 
-    def check(self) -> str:
-        """Stop the workload, check the recorded calls, and return a summary. Raise ``AssertionError`` on failure."""
+    def check(self, longest_s: float = math.inf) -> str:
+        """Stop the workload, check the recorded calls, and return a summary. Raise ``AssertionError`` on failure.
+
+        ``longest_s`` limits the duration of each call. Pass it only on an idle machine.
+        """
         workers = [*self._clients, *self._members.values()]
         for worker in workers:
             worker.send("finish")
@@ -225,7 +228,7 @@ class Round:
         check_counts(calls)
         longest = self._longest(calls)
         took_s = longest.returned - longest.called
-        assert took_s < LONGEST_S, f"{took_s:.2f} s: {longest}"
+        assert took_s < longest_s, f"{took_s:.2f} s: {longest}"
         return f"{len(calls)} calls, the longest of {took_s:.2f} s: {longest.kind}"
 
     def _longest(self, calls: Sequence[Call]) -> Call:
@@ -313,7 +316,7 @@ def main() -> None:
                 time.sleep(10)
             else:
                 here.update(trees.released, trees.today, trees.next)
-            said = here.check()
+            said = here.check(LONGEST_S)
         except Exception:
             failed += 1
             said = f"{'; '.join(here.story)}\n{traceback.format_exc()}see {directory / str(seed)}"
