@@ -22,6 +22,7 @@ MARKERS = {
     "counterpart": "a slow test that needs a program which `.ci/counterparts` installs",
     "guard": "a mutation test, which `make guards` runs",
 }
+SLOW_TIMEOUT_S = 300
 IDLE_TIMEOUT_S = 3_600
 
 
@@ -31,10 +32,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Extend the timeouts if this process runs only on idle cores, because it may have to wait minutes for one."""
-    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_IDLE:
-        for item in items:
+    """Extend the timeouts, so that they end only tests that hang.
+
+    A slow test takes several times as long on a busy machine. A process that runs only on idle cores may have to wait
+    minutes for one.
+    """
+    is_idle = sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_IDLE
+    for item in items:
+        if is_idle:
             item.add_marker(pytest.mark.timeout(IDLE_TIMEOUT_S), append=False)
+        elif item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout, so that the wait does not count

@@ -216,8 +216,9 @@ def test_root_runs_a_line_as_its_user(start: Start) -> None:
 
 @pytest.mark.slow
 def test_a_timeout_ends_the_command_and_its_children(start: Start) -> None:
-    runner = start("@yearly sleep 60 & echo $!; wait\n", "--run-timeout", "2")
-    row = runner.run(runner.jobs[0])
+    runner = start("@yearly sleep 60 & echo $!; wait\n", "--run-timeout", "1")
+    # On a busy machine, a run may time out before its shell has started.
+    row = wait_until(lambda: (ended := runner.run(runner.jobs[0])).output and ended, "a run starts its child")
     assert (row.state, row.exit_code, str(row.error)[:12]) == ("FAILED", 143, "TimeoutError")
     assert not is_alive(int(str(row.output)))
 

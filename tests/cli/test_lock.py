@@ -148,7 +148,7 @@ def test_a_command_that_ignores_sigterm_is_killed_after_the_grace_period(
 def test_a_child_that_outlives_its_parent_is_ended_too(shell: Shell, start: Callable[..., UnderLock]) -> None:
     script = (
         "import os, signal, subprocess, sys, time\n"
-        "ignores = 'import signal, time; signal.signal(15, signal.SIG_IGN); print(1, flush=True); time.sleep(60)'\n"
+        "ignores = 'import signal, time; signal.signal(15, signal.SIG_IGN); print(1, flush=True); time.sleep(600)'\n"
         "child = subprocess.Popen([sys.executable, '-c', ignores], stdout=subprocess.PIPE)\n"
         "child.stdout.readline()\n"
         "print(os.getpid(), child.pid, flush=True); time.sleep(60)"
@@ -156,7 +156,7 @@ def test_a_child_that_outlives_its_parent_is_ended_too(shell: Shell, start: Call
     command = start("orphans", script, "--grace", "0.3")
     shell.json("lock", "break", "orphans", "--reason", "it hangs")
     assert command.ended()[0] == 125
-    wait_until(lambda: not is_alive(command.pids[1]), "the child is gone", timeout_s=2)
+    wait_until(lambda: not is_alive(command.pids[1]), "the child is gone")
 
 
 def test_the_lock_is_held_until_the_commands_children_have_exited(

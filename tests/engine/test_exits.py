@@ -18,7 +18,7 @@ def work():
     cluster = tauraft.Cluster("/raft/x", preset="local")
     has_begun = threading.Event()
 
-    @cluster.cron("@every 1s", name="report", run_on="any")
+    @cluster.cron("@yearly", name="report", run_on="any", run_now=True)
     def report(tick):
         print("begun", flush=True)
         has_begun.set()

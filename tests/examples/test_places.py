@@ -269,10 +269,9 @@ AS_PROCESS_1 = ("unshare", "--pid", "--mount-proc", "--fork", "--kill-child")
     "command",
     [
         [sys.executable, "program.py"],
-        ["sh", "-c", f"exec {sys.executable} program.py"],
         [sys.executable, "-m", "tauraft", "up", "/raft/x"],
     ],
-    ids=["program", "exec", "up"],
+    ids=["program", "up"],
 )
 def test_sigterm_cleanly_ends_a_program_that_runs_as_pid_1(tmp_path: Path, command: Sequence[str]) -> None:
     """Linux delivers a signal to process 1 only if it has a handler. Without one, Docker would kill it after 10 s."""

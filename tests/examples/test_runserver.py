@@ -45,9 +45,9 @@ def test_cron_functions_run_only_in_the_serving_process_after_a_reload(tmp_path:
     def save(version: str) -> None:
         (tmp_path / "shop.py").write_text(APPLICATION.replace("VERSION", version))
 
-    def wait_for(version: str) -> None:
+    def wait_for(version: str, count: int = 1) -> None:
         give_up = time.monotonic() + PATIENCE_S
-        while not ran.exists() or version not in ran.read_text().split():
+        while not ran.exists() or ran.read_text().split().count(version) < count:
             assert time.monotonic() < give_up, log.read_text()
             time.sleep(0.1)
 
@@ -69,8 +69,7 @@ def test_cron_functions_run_only_in_the_serving_process_after_a_reload(tmp_path:
         wait_for("old")
         time.sleep(1.1)  # two changes within one second may get the same modification time
         save("new")
-        wait_for("new")
-        time.sleep(4)
+        wait_for("new", 4)
         after = ran.read_text().partition("new")[2].split()
         assert after and set(after) == {"new"}
     finally:

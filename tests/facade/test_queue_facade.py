@@ -159,16 +159,18 @@ def test_an_expired_claim_raises_stale_claim_and_its_item_is_redelivered(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("idle_s", [0, 0.4])
-def test_a_claim_renews_itself_in_its_block(cluster: Primitives, idle_s: float) -> None:
-    queue = cluster.queue("q")
-    queue.put(b"x")
-    job = queue.claim(visibility=1)
-    job.lost.wait(idle_s)
-    with job:
-        assert not job.lost.wait(1.5)
-        job.check()
-    assert counts(cluster) == (0, 0, 0, 0)
+@pytest.mark.parametrize("idle_s", [0, 4])
+def test_a_claim_renews_itself_in_its_block(idle_s: float) -> None:
+    with MemoryCluster() as cluster:
+        queue = cluster.queue("q")
+        queue.put(b"x")
+        job = queue.claim(visibility=10)
+        cluster.advance(idle_s)
+        with job:
+            for _ in range(30):
+                cluster.advance(0.5)
+            job.check()
+        assert counts(cluster) == (0, 0, 0, 0)
 
 
 def test_an_extended_claim_is_kept(cluster: Primitives) -> None:

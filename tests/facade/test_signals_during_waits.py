@@ -11,7 +11,7 @@ import pytest
 import tauraft
 from tauraft.engine.background import Calls, Tasks
 
-LONG_S = 20
+LONG_S = 60  # a wait that the signal does not end lasts this long
 
 
 class Handled(BaseException):

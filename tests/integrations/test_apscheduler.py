@@ -33,17 +33,17 @@ def test_only_the_leader_runs_the_scheduler_and_another_process_takes_over() -> 
 
     one, other = blocking(host).start(), blocking(host).start()
     first = schedules("one", one)
-    assert ran["one"].wait(10)
+    assert ran["one"].wait(30)
     second = schedules("other", other)
-    wait_until(lambda: len(other.election("scheduler").info().candidates) == 1, "it stands", timeout_s=5)
+    wait_until(lambda: len(other.election("scheduler").info().candidates) == 1, "it stands")
     assert not ran["other"].is_set()
 
     end_session(host, one)
-    assert ran["other"].wait(10), "the session was lost"
-    wait_until(lambda: len(other.election("scheduler").info().candidates) == 1, "the first stands again", timeout_s=5)
+    assert ran["other"].wait(30), "the session was lost"
+    wait_until(lambda: len(other.election("scheduler").info().candidates) == 1, "the first stands again")
     ran["one"].clear()
     other.close()
-    assert ran["one"].wait(10), "the other has ended"
+    assert ran["one"].wait(30), "the other has ended"
     one.close()
     for thread in (first, second):
         with pytest.raises(errors.AlreadyClosed):

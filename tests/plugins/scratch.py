@@ -42,7 +42,7 @@ class ScratchEnvironment:
             capture_output=True,
             text=True,
             check=False,
-            timeout=110,
+            timeout=280,
         )
 
     def install(self, package: Path | str) -> None:
