@@ -23,7 +23,7 @@ import tauraft
 from tests.polling import wait_until
 from tests.processes import is_alive
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 APP = Path(__file__).parent / "app"
 WAIT_S = 150
@@ -54,7 +54,7 @@ HOSTS = {
 GRACEFUL = ("sigterm", "sigterm-to-all", "reload")
 IN_CI = {("script", "sigterm-to-all"), ("uvicorn", "sigterm"), ("gunicorn", "reload")}
 CASES = [
-    pytest.param(host, stop, marks=() if (host, stop) in IN_CI else pytest.mark.soak)
+    pytest.param(host, stop, marks=() if (host, stop) in IN_CI else (pytest.mark.soak, pytest.mark.alone))
     for host in HOSTS
     for stop in (*GRACEFUL, "sigkill", "sigstop")
     if (host, stop) != ("script", "reload")

@@ -51,6 +51,15 @@ class Browser:
                         yield fields["event"], json.loads(fields["data"])
                     fields = {}
 
+    def next_events(self, most: int | None = None) -> list[tuple[str, Any]]:
+        """Reconnect until a stream has events, and return them. Break the connection after the first ``most``."""
+
+        def read() -> list[tuple[str, Any]]:
+            with closing(self.events()) as stream:
+                return list(islice(stream, most))
+
+        return wait_until(read, "a stream has events", timeout_s=DEADLINE_S)
+
 
 @contextmanager
 def serving(directory: Path) -> Iterator[tuple[subprocess.Popen[Any], Browser, tauraft.KV]]:
@@ -75,19 +84,18 @@ def test_a_browser_misses_no_change_however_its_stream_ends(tmp_path: Path) -> N
     both = [("change", ["scores/ada", None]), ("change", ["scores/grace", "2"])]
     with serving(tmp_path) as (_, browser, kv):
         kv.put("scores/ada", "1")
-        assert list(browser.events()) == [("reset", {"scores/ada": "1"})]
+        assert browser.next_events() == [("reset", {"scores/ada": "1"})]
         with kv.batch() as batch:
             batch.delete("scores/ada")
             batch.put("scores/grace", "2")
-        with closing(browser.events()) as broken:  # between the two events of one revision
-            assert list(islice(broken, 1)) == both[:1]
-        assert list(browser.events()) == both
+        assert browser.next_events(1) == both[:1]  # this breaks off between the two events of one revision
+        assert browser.next_events() == both
         kv.put("scores/grace", "3")
-        assert list(browser.events()) == [("change", ["scores/grace", "3"])]
+        assert browser.next_events() == [("change", ["scores/grace", "3"])]
 
         browser.last_id = str(1 << 40)  # from another cluster
         assert list(browser.events()) == []
-        assert next(browser.events()) == ("reset", {"scores/grace": "3"})
+        assert browser.next_events(1) == [("reset", {"scores/grace": "3"})]
 
 
 def test_the_server_stops_while_a_stream_is_open(tmp_path: Path) -> None:
