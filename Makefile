@@ -12,11 +12,12 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test soak verify messages lint fix docs bench guards lock
+.PHONY: help setup setup-libp2p demo test soak verify messages lint fix docs bench guards lock
 
 help:
 	@echo "make demo             start three nodes on this machine, kill their leader, and report the result"
 	@echo "make setup            create the development environment in .venv (the other targets do this too)"
+	@echo "make setup-libp2p     create .venv/libp2p, a second environment that also has py-libp2p; this needs a C compiler"
 	@echo "make test             run the quick tests; .ci/run also runs the slow ones"
 	@echo "make soak             before a release: play further seeds, and run the very long tests"
 	@echo "make verify           before each commit: check lint, types, imports and generated code, and run the quick tests"
@@ -25,7 +26,7 @@ help:
 	@echo "make docs             build the documentation into docs/_build/html; warnings are errors"
 	@echo "make bench            run the benchmarks, compare them with this machine's raw limits, and write JSON"
 	@echo "make guards           remove each rule of docs/internals/safety.md from a copy of the code, and check that a test fails"
-	@echo "make lock             update requirements.lock, which pins the development environment"
+	@echo "make lock             update requirements.lock and requirements-libp2p.lock, which pin the two environments"
 
 setup: $(READY)
 
@@ -33,18 +34,20 @@ setup: $(READY)
 # build uses the locked version of hatchling.
 # uv is seven times as fast as pip, but does not read pip's configuration. If only that configuration names a reachable
 # package index, uv fails and pip installs the packages instead.
-# Where py-libp2p cannot be built, it is left out together with fastecdsa. No other package needs a compiler.
 $(READY): requirements.lock pyproject.toml tools/prepare.sh
-	@if [ -x $(BIN)/python ]; then export PYTHON=$(BIN)/python; fi; found=$$(sh tools/prepare.sh) && \
-		printf '%s\n' "$$found" | { read -r libp2p && read -r python && \
-		{ [ -x $(BIN)/python ] || "$$python" -m venv $(VENV); } && \
-		if [ "$$libp2p" = with-libp2p ]; then cat; else sed -E '/^(libp2p|fastecdsa)==/,/[^\\]$$/d'; fi \
-		<requirements.lock >$(VENV)/requirements.txt; }
+	@if [ -x $(BIN)/python ]; then export PYTHON=$(BIN)/python; fi; python=$$(sh tools/prepare.sh) && \
+		{ [ -x $(BIN)/python ] || "$$python" -m venv $(VENV); }
 	@sed -n '/^uv==/,/[^\\]$$/p' requirements.lock >$(VENV)/uv.txt
 	$(PIP) --require-hashes -r $(VENV)/uv.txt
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --compile-bytecode --require-hashes -r $(VENV)/requirements.txt \
-		|| $(PIP) --require-hashes -r $(VENV)/requirements.txt
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --compile-bytecode --require-hashes -r requirements.lock \
+		|| $(PIP) --require-hashes -r requirements.lock
 	$(PIP) --no-deps --no-build-isolation -e .
+	@touch $@
+
+setup-libp2p: $(VENV)/libp2p/.ready
+
+$(VENV)/libp2p/.ready: $(READY) requirements-libp2p.lock tools/install_libp2p.sh tools/libp2p-build.txt
+	sh tools/install_libp2p.sh
 	@touch $@
 
 demo: $(READY)
@@ -91,7 +94,11 @@ bench: $(READY)
 guards: $(READY)
 	$(BIN)/pytest -n 3 --dist worksteal -q -m guard $(ARGS)
 
-# The lock file names no package index and no local path, so it works on any machine, with every supported Python.
+# The lock files name no package index and no local path, so they work on any machine.
+# The second one keeps the versions of the first, except that py-libp2p has an upper bound for zeroconf.
+LOCK := $(BIN)/uv pip compile pyproject.toml --universal --python-version 3.15 --upgrade --generate-hashes \
+	--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" --quiet
 lock: $(READY)
-	$(BIN)/uv pip compile pyproject.toml --group dev --universal --python-version 3.15 --upgrade --generate-hashes \
-		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" --quiet -o requirements.lock
+	$(LOCK) --group dev -o requirements.lock
+	sed 's/ \\$$//; /^ *--hash/d; /^zeroconf==/d' requirements.lock \
+		| $(LOCK) --extra libp2p --constraints - --no-annotate -o requirements-libp2p.lock

@@ -25,6 +25,9 @@ attempt() {
 
 note_failure() { echo "=== $1" | tee -a "$work/failures"; }
 
+# stop_if_failed NAME: ends the script if that step has failed.
+stop_if_failed() { if grep -qs "^=== $1: FAILED" "$work/failures"; then exit 1; fi; }
+
 # start NAME COMMAND...: runs the command as a step in the background. Its output appears when it is finished.
 start() {
     { declare -f && declare -p "${shared_variables[@]}" && echo 'step "$@"'; } >"$work/$1.sh"

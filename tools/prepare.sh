@@ -1,13 +1,14 @@
 #!/bin/sh
-# Checks the system requirements of a development environment. Only Python 3.13 to 3.15 with venv is required.
+# Checks the system requirements of a development environment. Only Python 3.15 with venv is required.
 #
-# Some tests also use py-libp2p. It needs Python 3.13, and its dependency fastecdsa is built from source, with
-# a C compiler and the headers of Python and GMP. If REQUIRE_LIBP2P is set, these are required too.
+# If REQUIRE_LIBP2P is set, the tools that build py-libp2p's dependencies are required too: a C compiler, pkg-config, and
+# the headers of Python, GMP and libffi.
 #
-# On success, the script prints two lines on stdout: "with-libp2p" or "without-libp2p", and the path of the Python to
-# use. When run as root on a system with apt-get, it installs the required packages that are missing. Otherwise it prints
-# what is missing and how to install it, and exits with 1.
+# On success, the script prints the path of the Python to use. When run as root on a system with apt-get, it installs the
+# required packages that are missing. Otherwise it prints what is missing and how to install it, and exits with 1.
 set -eu
+
+version=3.15
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -33,20 +34,13 @@ compiles() { # compiler, include directory, header
 # Add to $missing (a description) and to $packages (Debian package names).
 lacks() { missing="${missing:+$missing, }$1" packages="${packages:+$packages }$2"; }
 
-# Set $python and $version. The version that tauraft is developed on comes first.
+# Set $python. Prefer a Python that has venv to one that lacks it.
 find_python() {
-    python='' version=''
-    # Prefer any Python that has venv to one that lacks it.
+    python=''
     for complete in yes no; do
-        for name in ${PYTHON:-python3.15 python3.14 python3.13 python3}; do
-            found=$(version_of "$name")
-            case $found in
-            3.13) ;;
-            3.14 | 3.15) [ -z "${REQUIRE_LIBP2P:-}" ] || continue ;;
-            *) continue ;;
-            esac
-            if [ "$complete" = no ] || has_venv "$name"; then
-                python=$name version=$found
+        for name in ${PYTHON:-python$version python3}; do
+            if [ "$(version_of "$name")" = "$version" ] && { [ "$complete" = no ] || has_venv "$name"; }; then
+                python=$name
                 return
             fi
         done
@@ -54,10 +48,11 @@ find_python() {
 }
 
 find_build_tools() {
+    command -v pkg-config >/dev/null 2>&1 || lacks pkg-config pkg-config
     cc=$(compiler)
     if [ -z "$cc" ] || ! compiles "$cc" . stdlib.h; then
         # The headers cannot be checked without a compiler. Installing them as well does no harm.
-        lacks 'a C compiler, the headers of Python and GMP' "gcc libc6-dev libgmp-dev${version:+ python$version-dev}"
+        lacks 'a C compiler, the headers of Python, GMP and libffi' "gcc libc6-dev libgmp-dev libffi-dev python$version-dev"
         return
     fi
     if [ -n "$python" ]; then
@@ -65,16 +60,15 @@ find_build_tools() {
         compiles "$cc" "$include" Python.h || lacks "the headers of Python $version" "python$version-dev"
     fi
     compiles "$cc" . gmp.h || lacks 'the headers of GMP' libgmp-dev
+    compiles "$cc" . ffi.h || lacks 'the headers of libffi' libffi-dev
 }
 
 # Inspect the system, and set $python, $missing and $packages.
 look() {
     missing='' packages=''
     find_python
-    if [ -z "$python" ] && [ -n "${REQUIRE_LIBP2P:-}" ]; then
-        lacks 'Python 3.13' 'python3 python3-venv python3-dev'
-    elif [ -z "$python" ]; then
-        lacks 'Python 3.13 to 3.15' 'python3 python3-venv'
+    if [ -z "$python" ]; then
+        lacks "Python $version" "python$version python$version-venv"
     elif ! has_venv "$python"; then
         lacks "the venv module of Python $version" "python$version-venv"
     fi
@@ -92,22 +86,18 @@ if [ -n "$missing" ]; then
     if command -v apt-get >/dev/null 2>&1; then
         command="sudo apt-get install -y $packages"
     elif command -v dnf >/dev/null 2>&1; then
-        command="sudo dnf install -y python3.13${REQUIRE_LIBP2P:+ python3.13-devel gcc gmp-devel}"
+        command="sudo dnf install -y python$version${REQUIRE_LIBP2P:+ python$version-devel gcc gmp-devel libffi-devel pkgconf}"
     elif [ "$(uname)" = Darwin ] && [ -n "${REQUIRE_LIBP2P:-}" ]; then
-        command='xcode-select --install; brew install python@3.13 gmp && export CPPFLAGS=-I$(brew --prefix)/include LDFLAGS=-L$(brew --prefix)/lib'
+        command='xcode-select --install; brew install gmp libffi pkgconf && export CPPFLAGS=-I$(brew --prefix)/include LDFLAGS=-L$(brew --prefix)/lib'
     elif [ "$(uname)" = Darwin ]; then
-        command='brew install python@3.15'
+        command="brew install python@$version"
     else
         command='install them with your package manager'
     fi
     say "Missing: $missing. To install: $command"
     [ -n "$python" ] || say "If your system has no such Python, get one from python.org, uv or pyenv."
+    [ -n "$python" ] || [ -z "${PYTHON:-}" ] || say "$PYTHON is not Python $version. If it belongs to .venv, remove that folder."
     exit 1
 fi
 
-case $version in
-3.14 | 3.15) missing='an earlier Python' ;;
-*) find_build_tools ;;
-esac
-if [ -z "$missing" ]; then echo with-libp2p; else echo without-libp2p; fi
 command -v "$python"

@@ -50,11 +50,17 @@ def _install_wheel(python: Path, scratch: Path) -> None:
     locked = (ROOT / "requirements.lock").read_text(encoding="utf-8")
     (scratch / "constraints").write_text(re.sub(r" \\\n *--hash=\S+", "", locked), encoding="utf-8")
     (wheel,) = scratch.glob("*.whl")
+    packages = python / "Lib/site-packages"
     _run(
-        sys.executable, "-m", "uv", "pip", "install", "--quiet", "--target", python / "Lib/site-packages",
+        sys.executable, "-m", "uv", "pip", "install", "--quiet", "--target", packages,
         "--python-platform", "windows", "--python-version", PYTHON_VERSION, "--only-binary", ":all:",
         "--link-mode", "copy",  # a file of trio is edited below, which must not reach uv's cache
-        "--constraint", scratch / "constraints", "--reinstall-package", "tauraft", f"{wheel}[http]", *TEST_PACKAGES,
+        "--constraint", scratch / "constraints", "-r", ROOT / "pyproject.toml", "--extra", "http", *TEST_PACKAGES,
+    )  # fmt: skip
+    # This Python is older than the wheel requires, so uv would refuse to install the wheel for it.
+    _run(
+        sys.executable, "-m", "pip", "install", "--quiet", "--target", packages, "--upgrade", "--no-compile",
+        "--no-deps", wheel,
     )  # fmt: skip
 
 

@@ -15,17 +15,15 @@ concurrency:
 
 jobs:
   quick:
-    name: make ${{ matrix.target }} (${{ matrix.os }}, Python ${{ matrix.python }})
+    name: make ${{ matrix.target }} (${{ matrix.os }})
     runs-on: ${{ matrix.os }}
     timeout-minutes: 40
     strategy:
       fail-fast: false
       matrix:
         include:
-          - {os: ubuntu-latest, python: "3.13", target: test}
-          - {os: ubuntu-latest, python: "3.14", target: test}
-          - {os: ubuntu-latest, python: "3.15", target: verify} # includes `make test`
-          - {os: macos-latest, python: "3.15", target: test}
+          - {os: ubuntu-latest, target: verify} # includes `make test`
+          - {os: macos-latest, target: test}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -33,12 +31,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
-      - name: Require py-libp2p, so that its tests are not left out
-        if: matrix.python == '3.13'
+          python-version-file: .python-version
+      - run: make ${{ matrix.target }}
+      - name: Run the quick tests that need py-libp2p
+        if: runner.os == 'Linux'
         run: |
           sudo apt-get update
-          sudo apt-get install --yes libgmp-dev
-          echo REQUIRE_LIBP2P=1 >> "$GITHUB_ENV"
-      # Without PYTHON, the setup could choose another Python that the runner has.
-      - run: make ${{ matrix.target }} PYTHON=python${{ matrix.python }}
+          sudo apt-get install --yes libgmp-dev libffi-dev
+          make setup-libp2p
+          REQUIRE_LIBP2P=1 .venv/libp2p/bin/pytest -q -n 2 -m "libp2p and not slow and not soak"

@@ -10,7 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from itertools import combinations
 from pathlib import Path
 
@@ -24,11 +24,11 @@ ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script needs util-linux")
 
 # The stub logs its command line, and fails if that contains $FAILING. As uv, it creates environments of stubs.
-# As Python, it satisfies tools/prepare.sh.
+# It also reports the versions in the file $NEWEST as the newest. As Python, it satisfies tools/prepare.sh.
 # As pytest, it writes a report, which lists the reports that it has found in $PASSED_TESTS.
 STUB = r"""#!/bin/sh
 line=$(echo "$0 $*" | sed "s#$TMPDIR/[^/]*#WORK#g")
-case "$2" in *version_info*) echo 3.13 && exit ;; *ensurepip* | *sysconfig*) exit ;; esac
+case "$2" in *version_info*) echo 3.15 && exit ;; *ensurepip* | *sysconfig*) exit ;; esac
 echo "$line" >>"$LOG"
 for option in "$@" $PYTEST_ADDOPTS; do
     case $option in --junitxml=*) { [ -z "$PASSED_TESTS" ] || ls "$PASSED_TESTS/"; } >"${option#*=}" ;; esac
@@ -38,6 +38,10 @@ if [ "$1" = venv ] || [ "$2" = venv ]; then
     for folder; do :; done
     mkdir -p "$folder/bin" && ln -sf "$STUB" "$folder/bin/python" && ln -sf "$STUB" "$folder/bin/pytest"
 fi
+case $line in
+*uwsgi==*) touch "${0%/*}/uwsgi" ;;
+*"pip compile"*) cat "$NEWEST" ;;
+esac
 """
 STUBBED = (
     *(f".venv/bin/{name}" for name in ("pytest", "python", "uv", "ruff", "mypy", "lint-imports")),
@@ -46,10 +50,14 @@ STUBBED = (
 )
 COPIED = (
     ".ci/run", ".ci/steps.sh", ".ci/counterparts", "Makefile", "pyproject.toml", "requirements.lock",
-    "tests/project/wheel_check.py", "tools/prepare.sh",
+    "requirements-libp2p.lock", "tests/project/wheel_check.py", "tools/prepare.sh", "tools/install_libp2p.sh",
+    "tools/libp2p-build.txt",
 )  # fmt: skip
 # As another user than root, the script installs nothing. With the real chrt, a busy machine would starve the stubs.
-SILENT = {"bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": "", "bin/cc": "cat >/dev/null"}
+SILENT = {
+    "bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": "", "bin/pkg-config": "",
+    "bin/cc": "cat >/dev/null",
+}  # fmt: skip
 # A call of pytest with any other argument might leave tests out, so it does not count as running a tier.
 WHOLE_RUN = re.compile(
     r"\.venv/bin/pytest(?: -q| -n \d| --dist \w+| --divide-files| --durations \d+| --junitxml=\S+| -m ([a-z ()]+?))+"
@@ -68,13 +76,15 @@ def tree(tmp_path: Path) -> Path:
     for name in STUBBED:
         (tmp_path / name).symlink_to(tmp_path / "stub")
     (tmp_path / ".venv/.ready").touch()
+    (tmp_path / "newest").write_text("trio==99\n", encoding="utf-8")
     return tmp_path
 
 
 def run(tree: Path, *command: str, failing: str = "no command") -> tuple[int, list[str]]:
     """Run ``command``, and return its exit code and the commands that it called."""
     (log := tree / "log").write_text("", encoding="utf-8")
-    environment = {"PATH": f"{tree}/bin:{os.environ['PATH']}", "FAILING": failing}
+    shutil.rmtree(tree / ".venv/libp2p", ignore_errors=True)
+    environment = {"PATH": f"{tree}/bin:{os.environ['PATH']}", "FAILING": failing, "NEWEST": str(tree / "newest")}
     environment |= {"TMPDIR": str(tree / "tmp"), "LOG": str(log), "STUB": str(tree / "stub")}
     code = subprocess.run(command, cwd=tree, env=environment, stdin=subprocess.DEVNULL).returncode
     return code, log.read_text(encoding="utf-8").splitlines()
@@ -87,6 +97,10 @@ def selections(tree: Path, *command: str) -> list[str]:
     return [whole[1] for line in commands if (whole := WHOLE_RUN.fullmatch(line))]
 
 
+def is_selected(command: str, markers: dict[str, bool]) -> bool:
+    return eval(re.sub(r".* -m | -n \d+$", "", command), {}, markers)
+
+
 def test_each_combination_of_markers_is_run_once_and_in_its_own_tier(tree: Path) -> None:
     quick, ci, soak = (selections(tree, *command.split()) for command in ("make test", ".ci/run", "make soak"))
     for markers in (markers for size in range(len(MARKERS) + 1) for markers in combinations(MARKERS, size)):
@@ -95,11 +109,35 @@ def test_each_combination_of_markers_is_run_once_and_in_its_own_tier(tree: Path)
         assert runs == ([0, 0, 1] if "soak" in markers else [0, 1, 0] if "slow" in markers else [1, 1, 0]), markers
 
 
-def test_a_soak_test_that_needs_libpython_is_run_only_on_the_oldest_python(tree: Path) -> None:
-    values = dict.fromkeys((*MARKERS, "libp2p", "uwsgi"), False) | {"soak": True, "libpython": True}
+@pytest.mark.parametrize(
+    ("marker", "program"), [("libp2p", ".venv/libp2p/bin/pytest"), ("uwsgi", "WORK/other/bin/pytest")]
+)
+def test_the_tests_that_need_another_environment_are_run_there_in_their_own_tier(
+    tree: Path, marker: str, program: str
+) -> None:
+    for command in (".ci/run", "make soak"):
+        runs = [line for line in run(tree, *command.split())[1] if line.startswith(program)]
+        for is_soak in (False, True):
+            values = defaultdict(bool, {marker: True, "soak": is_soak})
+            assert sum(is_selected(line, values) for line in runs) == (is_soak == ("soak" in command))
+
+
+def test_a_soak_test_that_needs_libpython_is_run_only_on_the_other_python(tree: Path) -> None:
     runs = [line for line in run(tree, "make", "soak")[1] if "pytest" in line and " -m " in line]
-    (selecting,) = (line for line in runs if eval(re.sub(r".* -m | -n \d+$", "", line), {}, values))
-    assert "oldest-soak.xml" in selecting
+    (selecting,) = (line for line in runs if is_selected(line, defaultdict(bool, soak=True, libpython=True)))
+    assert selecting.startswith("WORK/other/bin/pytest")
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_the_newest_dependencies_are_tested_again_unless_they_are_the_locked_ones(tree: Path, is_locked: bool) -> None:
+    if is_locked:
+        locked = re.findall(
+            r"(?m)^(?:anyio|sortedcontainers|trio)==\S+", (tree / "requirements.lock").read_text("utf-8")
+        )
+        (tree / "newest").write_text("\n".join(locked), encoding="utf-8")
+    code, commands = run(tree, ".ci/run", "newest")
+    assert code == 0
+    assert any("-m dependency_internals" in command for command in commands) != is_locked
 
 
 def test_every_test_function_is_in_a_file_that_pytest_collects(pytestconfig: pytest.Config) -> None:
@@ -119,7 +157,13 @@ def test_every_test_function_is_in_a_file_that_pytest_collects(pytestconfig: pyt
 def test_the_script_passes_if_every_command_passes(tree: Path) -> None:
     code, commands = run(tree, ".ci/run")
     assert code == 0
-    assert "ruff check" in commands[0]
+    assert any("ruff check" in command for command in commands)
+
+
+def test_a_failure_of_lint_ends_the_script_before_the_quick_tests(tree: Path) -> None:
+    code, commands = run(tree, ".ci/run", failing="mypy")
+    assert code == 1
+    assert not any("quick.xml" in command for command in commands)
 
 
 def test_each_suite_is_run_once_by_the_script_or_the_soak(tree: Path) -> None:

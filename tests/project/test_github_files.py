@@ -10,10 +10,11 @@ from tests.docs.command_lines import why_wrong
 from tests.docs.pages import ROOT
 
 
-def test_the_workflow_runs_on_each_supported_python() -> None:
+def test_the_workflow_runs_on_the_supported_python() -> None:
     (job,) = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text("utf-8"))["jobs"].values()
-    on_linux = [run["python"] for run in job["strategy"]["matrix"]["include"] if run["os"].startswith("ubuntu")]
-    assert on_linux == re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8"))
+    (file,) = (step["with"]["python-version-file"] for step in job["steps"] if "setup-python" in step.get("uses", ""))
+    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8"))
+    assert (ROOT / file).read_text("utf-8").split() == supported
 
 
 def test_the_issue_template_asks_for_a_command_that_exists() -> None:

@@ -122,7 +122,7 @@ def static_errors(sources: Mapping[str, str], folder: Path) -> dict[str, str]:
         else:
             (folder / f"{name}.py").write_text(source, encoding="utf-8")
     options = ["--isolated", "--no-cache", "--ignore-noqa", "--exit-zero", "--select=F821", "--output-format=json"]
-    command = [sys.executable, "-m", "ruff", "check", *options, "--target-version=py313", str(folder)]
+    command = [sys.executable, "-m", "ruff", "check", *options, "--target-version=py315", str(folder)]
     report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     return found | {Path(finding["filename"]).stem: finding["message"] for finding in report}
 

@@ -38,7 +38,7 @@ class Machine:
         file.write_text(text, encoding="utf-8")
         file.chmod(0o755)
 
-    def put_python(self, name: str, *, version: str = "3.13", has_venv: bool = True) -> None:
+    def put_python(self, name: str, *, version: str = "3.15", has_venv: bool = True) -> None:
         venv = "exit 0" if has_venv else "exit 1"
         self.put(
             name,
@@ -53,10 +53,10 @@ class Machine:
         log = self.directory / "log"
         return log.read_text(encoding="utf-8").splitlines() if log.exists() else []
 
-    def prepare(self, *, requires_libp2p: bool = False) -> subprocess.CompletedProcess[str]:
+    def prepare(self, *, requires_libp2p: bool = False, **variables: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [shutil.which("sh") or "/bin/sh", SCRIPT],
-            env={"PATH": str(self.directory), "LOG": str(self.directory / "log")}
+            env={"PATH": str(self.directory), "LOG": str(self.directory / "log"), **variables}
             | ({"REQUIRE_LIBP2P": "1"} if requires_libp2p else {}),
             capture_output=True,
             text=True,
@@ -73,79 +73,63 @@ def machine(tmp_path: Path) -> Machine:
     made.put_python("python3")
     made.put("cc", COMPILER.format(lacks="none"))
     made.put("apt-get", APT)
+    made.put("pkg-config", "")
     made.put_user(1000)
     return made
 
 
-def test_prepare_prints_no_warning_when_all_requirements_are_met(machine: Machine) -> None:
-    finished = machine.prepare()
+@pytest.mark.parametrize("requires_libp2p", [False, True])
+def test_prepare_prints_no_warning_when_all_requirements_are_met(machine: Machine, requires_libp2p: bool) -> None:
+    finished = machine.prepare(requires_libp2p=requires_libp2p)
     assert (finished.returncode, finished.stderr) == (0, "")
-    assert finished.stdout == f"with-libp2p\n{machine.directory}/python3\n"
+    assert finished.stdout == f"{machine.directory}/python3\n"
 
 
 def test_a_broken_python_shim_is_skipped(machine: Machine) -> None:
     machine.put("python3.15", SHIM)
-    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3\n"
+    assert machine.prepare().stdout == f"{machine.directory}/python3\n"
 
 
-def test_a_python_with_venv_is_preferred_to_a_newer_one_without(machine: Machine) -> None:
-    machine.put_python("python3.15", version="3.15", has_venv=False)
-    machine.put_python("python3.13", version="3.13")
-    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3.13\n"
+def test_a_python_with_venv_is_preferred_to_one_without(machine: Machine) -> None:
+    machine.put_python("python3.15", has_venv=False)
+    assert machine.prepare().stdout == f"{machine.directory}/python3\n"
 
 
-def test_the_newest_python_is_preferred_unless_py_libp2p_is_required(machine: Machine) -> None:
-    machine.put_python("python3.14", version="3.14")
-    machine.put_python("python3.15", version="3.15")
-    assert machine.prepare().stdout == f"without-libp2p\n{machine.directory}/python3.15\n"
-    assert machine.prepare(requires_libp2p=True).stdout == f"with-libp2p\n{machine.directory}/python3\n"
-
-
-@pytest.mark.parametrize("version", ["3.14", "3.15"])
-def test_a_later_python_is_used_without_py_libp2p(machine: Machine, version: str) -> None:
-    (machine.directory / "python3").unlink()
-    machine.put_python(f"python{version}", version=version)
-    assert machine.prepare().stdout == f"without-libp2p\n{machine.directory}/python{version}\n"
-
-
-@pytest.mark.parametrize("header", ["stdlib.h", "Python.h", "gmp.h"])
-def test_without_build_tools_py_libp2p_is_left_out_and_nothing_is_installed(machine: Machine, header: str) -> None:
+def test_the_default_environment_needs_no_build_tools(machine: Machine) -> None:
     machine.put_user(0)
-    machine.put("cc", COMPILER.format(lacks=header))
+    (machine.directory / "cc").unlink()
+    (machine.directory / "pkg-config").unlink()
     finished = machine.prepare()
     assert (finished.returncode, finished.stderr, machine.asked_of_apt) == (0, "", [])
-    assert finished.stdout == f"without-libp2p\n{machine.directory}/python3\n"
 
 
-@pytest.mark.parametrize("version", ["3.12", "3.16"])
+@pytest.mark.parametrize("version", ["3.14", "3.16"])
 def test_an_unsupported_python_is_refused(machine: Machine, version: str) -> None:
     machine.put_python("python3", version=version)
     finished = machine.prepare()
     assert finished.returncode == 1
     assert finished.stderr == (
-        "Missing: Python 3.13 to 3.15. To install: sudo apt-get install -y python3 python3-venv\n"
+        "Missing: Python 3.15. To install: sudo apt-get install -y python3.15 python3.15-venv\n"
         "If your system has no such Python, get one from python.org, uv or pyenv.\n"
     )
 
 
-@pytest.mark.parametrize("version", ["3.12", "3.14"])
-def test_a_python_without_py_libp2p_is_refused_if_that_is_required(machine: Machine, version: str) -> None:
-    machine.put_python("python3", version=version)
-    finished = machine.prepare(requires_libp2p=True)
+def test_an_environment_with_an_earlier_python_is_refused_with_the_advice_to_remove_it(machine: Machine) -> None:
+    machine.put_python("python", version="3.13")
+    finished = machine.prepare(PYTHON="python")
     assert finished.returncode == 1
-    assert finished.stderr == (
-        "Missing: Python 3.13. To install: sudo apt-get install -y python3 python3-venv python3-dev\n"
-        "If your system has no such Python, get one from python.org, uv or pyenv.\n"
-    )
+    assert finished.stderr.endswith("python is not Python 3.15. If it belongs to .venv, remove that folder.\n")
 
 
 def test_missing_headers_are_reported_with_the_install_command(machine: Machine) -> None:
-    machine.put("cc", COMPILER.format(lacks="gmp.h Python.h"))
+    machine.put("cc", COMPILER.format(lacks="gmp.h Python.h ffi.h"))
+    (machine.directory / "pkg-config").unlink()
     finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 1
     assert finished.stdout == ""
     assert finished.stderr == (
-        "Missing: the headers of Python 3.13, the headers of GMP. To install: sudo apt-get install -y python3.13-dev libgmp-dev\n"
+        "Missing: pkg-config, the headers of Python 3.15, the headers of GMP, the headers of libffi. "
+        "To install: sudo apt-get install -y pkg-config python3.15-dev libgmp-dev libffi-dev\n"
     )
     assert machine.asked_of_apt == []
 
@@ -153,8 +137,8 @@ def test_missing_headers_are_reported_with_the_install_command(machine: Machine)
 def test_a_missing_compiler_is_reported_together_with_the_headers(machine: Machine) -> None:
     (machine.directory / "cc").unlink()
     assert machine.prepare(requires_libp2p=True).stderr == (
-        "Missing: a C compiler, the headers of Python and GMP. "
-        "To install: sudo apt-get install -y gcc libc6-dev libgmp-dev python3.13-dev\n"
+        "Missing: a C compiler, the headers of Python, GMP and libffi. "
+        "To install: sudo apt-get install -y gcc libc6-dev libgmp-dev libffi-dev python3.15-dev\n"
     )
 
 
