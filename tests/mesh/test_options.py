@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -22,10 +23,14 @@ HOST = object()
     ("kind", "options"),
     [("Cluster", {"host": HOST}), ("Cluster", {"libp2p": LOOPBACK}), ("AsyncClient", {"host": HOST})],
 )
-def test_without_py_libp2p_the_options_name_the_extra(kind: str, options: dict[str, Any], monkeypatch) -> None:
+def test_without_py_libp2p_the_error_gives_the_manuals_commands(
+    kind: str, options: dict[str, Any], monkeypatch
+) -> None:
     monkeypatch.setitem(sys.modules, "libp2p", None)
-    with pytest.raises(InvalidOption, match=r"pip install .*\[libp2p\]"):
+    with pytest.raises(InvalidOption, match=r"pip install .*\[libp2p\]") as raised:
         getattr(tauraft, kind)("/raft/app", **options)
+    page = (Path(__file__).parents[2] / "docs/integrations/libp2p.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"`(.+?)`", str(raised.value))) == set(re.findall(r"(?m)^\$ (pip .+)", page))
 
 
 @pytest.mark.parametrize(
