@@ -38,7 +38,7 @@ def refuse_blobs_as_json(cursor: duckdb.DuckDBPyConnection, select: str, paramet
     tree, inputs = _parse(cursor, select)
     if not inputs or _binds(cursor, tree, inputs, parameters):
         return
-    # Before DuckDB 2.0, an arrow may also follow a lambda's parameter, which cannot be wrapped.
+    # An input that cannot be wrapped, such as a lambda's parameter before an arrow, must not hide the others.
     for one in inputs:
         _binds(cursor, tree, [one], parameters)
 
@@ -65,7 +65,7 @@ def _inputs_of(node: Node) -> Iterator[Node]:
             yield child
         case {"class": "FUNCTION", "function_name": name} if _READS_JSON.fullmatch(name):
             _unchain(node)
-            yield from _arguments(node)
+            yield from (one["expression"] for one in node["arguments"])
 
 
 def _names_json(kind: Node) -> bool:
@@ -83,16 +83,8 @@ def _unchain(call: Node) -> None:
     if names and names[-1] not in ("main", "system"):
         receiver = {"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": names}
         call.update(catalog="", schema="")
-        if "children" in call:
-            call["children"].insert(0, receiver)
-        else:
-            call["qualified_name"] = {"path": [call["function_name"]]}
-            call["arguments"].insert(0, {"name": "", "expression": receiver})
-
-
-def _arguments(call: Node) -> list[Node]:
-    # DuckDB 2.0 has replaced "children" by "arguments".
-    return call["children"] if "children" in call else [one["expression"] for one in call["arguments"]]
+        call["qualified_name"] = {"path": [call["function_name"]]}
+        call["arguments"].insert(0, {"name": "", "expression": receiver})
 
 
 def _binds(cursor: duckdb.DuckDBPyConnection, tree: Node, inputs: list[Node], parameters: list[Any]) -> bool:

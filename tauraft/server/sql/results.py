@@ -33,7 +33,7 @@ def fetch(
     """
     import duckdb
 
-    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
+    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:
         return *_execute(cursor, query, parameters), _packed(_chunks(cursor))
     select = _without_semicolons(query)
     described = None if hash(query) in unzoned else _describe(cursor, select, parameters)
