@@ -29,7 +29,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from importlib import import_module, metadata
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +41,8 @@ PRELOADED = (
     "tauraft.facade._blocking.cluster", "tauraft.facade.cluster", "tauraft.node.host", "tauraft.node.namespace",
     "tauraft.transport.libp2p.transport", "tauraft.server.sql.recorder", "tauraft.node.participant",
     "tauraft.cli.up", "tauraft.cli.cluster", "tauraft.sql.recorder",  # their paths in releases up to 0.9.0
-    *(plugin.module for plugin in metadata.entry_points(group="tauraft")),
+    *sorted(f"tauraft_plugins.{file.parent.name}" for file in ROOT.glob("plugins/tauraft_plugins/*/__init__.py")),
+    "tauraft_integrations.windows", "tauraft_integrations.znodes",
 )  # fmt: skip
 
 

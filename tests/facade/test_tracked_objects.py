@@ -52,7 +52,7 @@ def count_tracked(cluster: Primitives) -> int:
 
 def _counts(tracked: object) -> bool:
     if type(tracked) is dict:
-        return bool(tracked)  # from Python 3.14 on, even an empty dict is tracked, but it has no references to follow
+        return bool(tracked)  # even an empty dict is tracked, but it has no references to follow
     # trio and the session each keep about a thousand obsolete timeouts in a heap of tuples, however many holds exist.
     parts = tracked if type(tracked) is tuple else (tracked,)
     return not any(

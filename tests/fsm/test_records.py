@@ -128,10 +128,7 @@ def test_a_record_class_has_the_metadata_of_a_standard_dataclass(ours, theirs):
     assert str(dataclasses.fields(ours)) == str(dataclasses.fields(theirs))
     assert repr(ours.__dataclass_params__) == repr(theirs.__dataclass_params__)
     of_annotations = {"__annotations__", "__annotate_func__", "__annotations_cache__"}  # reading them may create these
-    stale = (
-        set() if theirs.__weakrefoffset__ else {"__weakref__"}
-    )  # Python 3.11.2 leaves this unusable descriptor behind
-    assert vars(ours).keys() - of_annotations - stale == vars(theirs).keys() - of_annotations - stale
+    assert vars(ours).keys() - of_annotations == vars(theirs).keys() - of_annotations
     assert (ours.__slots__, ours.__match_args__) == (theirs.__slots__, theirs.__match_args__)
     assert ours.__init__.__qualname__ == theirs.__init__.__qualname__
 

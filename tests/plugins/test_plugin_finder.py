@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import tomllib
 from importlib import import_module, metadata
-from pathlib import Path
 
 import pytest
 
@@ -25,11 +23,6 @@ def test_a_frozen_program_loads_the_bundled_plugins_without_package_metadata(mon
     frozen = load_plugins()
     assert frozen.supported() == whole.supported()
     assert frozen.packages == whole.packages
-
-
-def test_every_entry_point_of_tauraft_is_in_the_list_of_bundled_plugins() -> None:
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    assert project["entry-points"]["tauraft"].items() <= plugin_finder.OWN_PLUGINS.items()
 
 
 def test_the_locks_plugin_passed_in_alone_still_brings_semaphores_and_read_write_locks() -> None:

@@ -17,6 +17,7 @@ from tauraft.hookspecs.plugin_finder import OWN_PLUGINS
 ROOT = Path(__file__).parent.parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 LOCK = (ROOT / "requirements.lock").read_text(encoding="utf-8")
+LIBP2P_LOCK = (ROOT / "requirements-libp2p.lock").read_text(encoding="utf-8")
 DISTRIBUTIONS = packages_distributions()
 PACKAGES = tuple(PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
 
@@ -38,8 +39,7 @@ def imported_by(source: Path) -> set[str]:
             found |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             found.add(node.module.partition(".")[0])
-    standard = {*sys.stdlib_module_names, "annotationlib"}  # annotationlib is imported only on Python 3.14 and later
-    found -= standard | {Path(package).name for package in PACKAGES}
+    found -= sys.stdlib_module_names | {Path(package).name for package in PACKAGES}
     return {distribution for name in found for distribution in DISTRIBUTIONS.get(name, [name])}
 
 
@@ -70,20 +70,23 @@ def test_the_lock_file_pins_every_dependency_with_a_hash() -> None:
     assert all("--hash=sha256:" in requirement for requirement in requirements)
 
 
-def test_the_lock_file_contains_no_local_path_or_index_url() -> None:
-    assert re.findall(r"https?://|file:|^-|(?<!\w)/\w+/", LOCK, flags=re.MULTILINE) == []
+def test_the_lock_files_contain_no_local_path_or_index_url() -> None:
+    assert re.findall(r"https?://|file:|^-|(?<!\w)/\w+/", LOCK + LIBP2P_LOCK, flags=re.MULTILINE) == []
 
 
-def test_every_bundled_plugin_is_listed_and_the_released_entry_points_remain() -> None:
+def test_the_environment_with_libp2p_differs_in_no_version_except_that_of_zeroconf() -> None:
+    ours, theirs = (dict(re.findall(r"(?m)^(\S+)==(\S+)", lock)) for lock in (LOCK, LIBP2P_LOCK))
+    assert "libp2p" in theirs.keys() - ours.keys()
+    assert {name for name in ours.keys() & theirs.keys() if ours[name] != theirs[name]} <= {"zeroconf"}
+
+
+def test_every_bundled_plugin_is_listed() -> None:
     folders = (ROOT / "plugins" / "tauraft_plugins").glob("*/__init__.py")
     # A folder without hooks, such as partitions, is registered by another plugin.
     plugins = {path.parent.name for path in folders if "@hookimpl" in path.read_text(encoding="utf-8")}
     of_integrations = {name: f"tauraft_integrations.{name}" for name in ("windows", "znodes")}
     listed = {**{name: f"tauraft_plugins.{name}" for name in plugins}, **of_integrations}
     assert listed == OWN_PLUGINS
-    # These two were part of the locks plugin. An earlier release in the same environment could not load them.
-    del listed["rwlocks"], listed["semaphores"]
-    assert PROJECT["project"]["entry-points"]["tauraft"] == listed
 
 
 def test_files_exempt_from_ruffs_rules_exist() -> None:

@@ -66,7 +66,6 @@ def check_command() -> str:
 
 
 def use_a_cluster(directory: str) -> None:
-    assert {point.name for point in metadata.entry_points(group="tauraft")} >= {"kv", "locks"}
     os.environ["TAURAFT_STATE_DIR"] = directory
 
     def node(name: str) -> tauraft.Cluster:

@@ -28,7 +28,7 @@ def release(commit: str, directory: Path) -> dict[str, str]:
     directory.mkdir()
     packed = subprocess.run(["git", "-C", ROOT, "archive", commit], check=True, capture_output=True).stdout
     subprocess.run(["tar", "-x", "-C", directory], input=packed, check=True)
-    points = tomllib.loads((directory / "pyproject.toml").read_text())["project"]["entry-points"]["tauraft"]
+    points = tomllib.loads((directory / "pyproject.toml").read_text())["project"]["entry-points"].get("tauraft", {})
     installed = directory / "tauraft-0.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: tauraft\nVersion: 0\n")

@@ -1,4 +1,4 @@
-"""Replays the log of a chaos run with awkward names and values. ``.ci/run`` also does so on the newest Python."""
+"""Replays the log of a chaos run with awkward names and values. ``.ci/run`` also does so on a second Python."""
 
 from __future__ import annotations
 

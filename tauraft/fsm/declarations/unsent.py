@@ -30,7 +30,7 @@ def check_truth_test(kind: type, is_query: bool, caller: FrameType) -> None:
 @lru_cache(maxsize=4_096)
 def _check_line(path: str, line: int, code: CodeType, qualified_name: str, is_query: bool) -> None:
     name = qualified_name.rpartition(".")[2]
-    # Every ``exec`` has this name, under which Python 3.13.0 also caches the program of ``python -c``.
+    # Every ``exec`` has this name, so any source that is cached under it may belong to other code.
     lines = [] if path == "<string>" else linecache.getlines(path)
     try:
         module = ast.parse("".join(lines))

@@ -15,8 +15,6 @@ import ctypes
 import sys
 from collections.abc import Callable, Iterable
 from gc import get_referents, is_tracked
-from itertools import starmap
-from operator import call
 from typing import Any, Final
 
 from sortedcontainers import SortedDict
@@ -79,39 +77,35 @@ def never_collect_all(rows: Iterable[Any], schema: Schema) -> None:
 
 
 def store_hidden(rows: Any, key: Any, row: Any) -> None:
-    """Do ``rows[key] = row`` for a large ``SortedDict``, and leave the map hidden from the garbage collector.
-
-    Up to Python 3.13, a dict is tracked again when it gets a value such as a dataclass, even a hidden one. It then
-    counts as young, so the next minor collections would walk all of it. The write and the hiding therefore happen in
-    one call into C. No bytecode runs between them, so no other thread can start a collection there.
-    """
+    """Do ``rows[key] = row`` for a large ``SortedDict``, and hide the map from the garbage collector."""
     has_split = False
     if key not in rows:
         keys = rows._list
         lists_before = len(keys._lists)
         keys.add(key)
         has_split = len(keys._lists) > lists_before
+    dict.__setitem__(rows, key, row)
     try:
-        any(starmap(call, ((dict.__setitem__, rows, key, row), (untrack, rows))))
+        untrack(rows)
         if has_split:
             _hide_sorted_keys(rows)
     except STACK_ERRORS:
-        # A write must not fail for lack of the stack that only hiding needs. The next write hides the map.
-        dict.__setitem__(rows, key, row)
+        pass  # a write must not fail for lack of the stack that only hiding needs; the next write hides the map
 
 
 def add_hidden(rows: Any, batch: dict[Any, Any]) -> None:
     """Add a ``batch`` of new keys to a large ``SortedDict``, as ``store_hidden`` does for one."""
     rows._list.update(batch)
+    dict.update(rows, batch)
     try:
-        any(starmap(call, ((dict.update, rows, batch), (untrack, rows))))
+        untrack(rows)
         _hide_sorted_keys(rows)
     except STACK_ERRORS:
-        dict.update(rows, batch)
+        pass
 
 
 def never_collect_map(rows: Any) -> None:
-    """Hide the ``SortedDict`` ``rows`` if it is large. ``store_hidden`` writes to it without undoing this."""
+    """Hide the ``SortedDict`` ``rows`` if it is large."""
     if len(rows) >= LARGE_MAP_ROWS:
         untrack(rows)
         _hide_sorted_keys(rows)

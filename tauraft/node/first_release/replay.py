@@ -69,9 +69,9 @@ def end_with_parent() -> None:
 
 
 def support_lazy_annotations() -> None:
-    """Let the first release find the tables of a state machine on Python 3.14 and later.
+    """Let the first release find the tables of a state machine whose annotations are evaluated lazily.
 
-    tauraft 0.1.0 finds tables by reading annotations from the class's ``__dict__``. Since Python 3.14, ``__dict__`` has
+    tauraft 0.1.0 finds tables by reading annotations from the class's ``__dict__``. But ``__dict__`` has
     no annotations unless the module uses ``from __future__ import annotations``. Without this workaround, a state
     machine in a module that lacks that import would silently have no tables.
     """

@@ -39,12 +39,12 @@ class References:
                 if prefix + node.names[0].name == "typing.*":
                     self._imported |= {name: prefix + name for name in typing.__all__}
             elif isinstance(node, ast.ClassDef) and (
-                getattr(node, "type_params", None) or any(isinstance(base, ast.Subscript) for base in node.bases)
+                node.type_params or any(isinstance(base, ast.Subscript) for base in node.bases)
             ):
                 self._generics.add(node.name)
 
     def literals(self) -> set[ast.Constant]:
-        """Return the literals, apart from those inside f-strings, whose positions Python 3.11 does not report reliably."""
+        """Return the literals, apart from those inside f-strings."""
         found: set[ast.Constant] = set()
         pending: list[ast.AST] = [self._module]
         while pending:
