@@ -48,7 +48,7 @@ def sql_arguments(
 
 
 def sql_rows(answer: Mapping[str, Any]) -> Rows:
-    if "since" not in answer:  # A stale client does not check the cluster level when it starts.
+    if "since" not in answer:  # That member would ignore ``since``, and mislabel times.
         raise errors.Refused("older-members", "the connected member runs tauraft 0.11.0 or earlier; upgrade it")
     rows = tuple(row for chunk in answer["chunks"] for row in unpack_rows(chunk))
     start = answer["since"], from_wire(answer["since_time"])
