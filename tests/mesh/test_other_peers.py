@@ -42,20 +42,21 @@ async def test_a_connected_peer_learns_when_a_member_starts_and_stops_serving(tm
         await until(lambda: not knows(f"/raft/v1{NAMESPACE}"), "the protocol is withdrawn")
 
 
-async def test_a_dht_that_has_its_own_record_is_still_searched_under_both_keys() -> None:
+@pytest.mark.parametrize("prefix", ["/ipfs", "/private"])
+async def test_a_dht_that_has_its_own_record_is_still_searched_under_both_keys(prefix: str) -> None:
     from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
 
     from tauraft.server.mesh.directory import Directory
 
     async with hosts("mabc") as (middle, a, b, c):
-        server = KadDHT(middle, DHTMode.SERVER)
+        server = KadDHT(middle, DHTMode.SERVER, protocol_prefix=prefix)
         for host in a, b, c:
             await connect(host, middle)
-        first, second = (Directory(KadDHT(host, DHTMode.CLIENT), NAMESPACE) for host in (a, b))
+        first, second = (Directory(KadDHT(host, DHTMode.CLIENT, protocol_prefix=prefix), NAMESPACE) for host in (a, b))
         assert await first.advertise()
         await first.look_up(lambda listed: None)
         assert await second.advertise()
-        assert await KadDHT(c, DHTMode.CLIENT).provide(NAMESPACE)  # under only one of the keys
+        assert await KadDHT(c, DHTMode.CLIENT, protocol_prefix=prefix).provide(NAMESPACE)  # under only one of the keys
         await until(lambda: server.provider_store.size() == 5, "the server has the records")
         reports: list[dict[str, Any]] = []
         await first.look_up(reports.append)

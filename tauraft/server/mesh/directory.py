@@ -84,11 +84,14 @@ class Directory:
 
     async def _look_up_in_dht(self, report: Callable[[Listing], None]) -> None:
         dht, fresh = self._discovery, []
+        # From py-libp2p 0.8.2 on, a DHT with a ``protocol_prefix`` speaks a protocol of its own.
+        protocol = {"protocol_id": dht.protocol_id} if hasattr(dht, "protocol_id") else {}
 
         async def ask_network(key: bytes) -> None:
             # A ``KadDHT`` stops asking the network once its own store has any record for the key, even this member's
             # own. An empty store always asks.
-            fresh.extend(await ProviderStore(dht.host, dht.peer_routing).find_providers(key, MAX_RECORDS))
+            store = ProviderStore(dht.host, dht.peer_routing, **protocol)
+            fresh.extend(await store.find_providers(key, MAX_RECORDS))
 
         async def find_addresses(peer_id: str) -> None:
             # ``KadDHT.find_peer`` would return the addresses that the host has stored, which may be outdated.
