@@ -26,6 +26,11 @@ SLOW_TIMEOUT_S = 300
 IDLE_TIMEOUT_S = 3_600
 
 
+def seeds(count: int, *, before_soak: int) -> list[object]:
+    """Return the parameters of a test that the soak plays with ``count`` seeds, of which earlier tiers play the first."""
+    return [pytest.param(seed, marks=() if seed < before_soak else pytest.mark.soak) for seed in range(count)]
+
+
 def pytest_configure(config: pytest.Config) -> None:
     for name, meaning in MARKERS.items():
         config.addinivalue_line("markers", f"{name}: {meaning}")

@@ -31,6 +31,7 @@ from tauraft.core.messages import Entry, Index, Member, Message, Role
 from tauraft.core.quorum import VoteResult, joint_vote_result
 from tauraft.core.raft import MembershipChangeRefused, ProposalDropped, TransferRefused
 from tests.core.network import Disk, Replica, member, voters
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -292,7 +293,7 @@ class Chaos:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(48))
+@pytest.mark.parametrize("seed", seeds(48, before_soak=2 * len(PROFILES)))  # each profile, with and without withholding
 def test_committed_entries_survive_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for step in range(4000):

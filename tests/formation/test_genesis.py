@@ -18,6 +18,7 @@ from tauraft.formation.genesis import (
     encode_genesis,
 )
 from tauraft.fsm.codecs.codec import CodecError
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -46,7 +47,7 @@ def test_the_voters_are_the_largest_odd_number_within_the_limit(up: int, limit: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(400))
+@pytest.mark.parametrize("seed", seeds(400, before_soak=100))
 def test_one_genesis_is_chosen_despite_lost_messages_duplicates_and_crashes(seed: int) -> None:
     random = Random(seed)
     names = "abcde"[: random.choice([2, 3, 4, 5])]

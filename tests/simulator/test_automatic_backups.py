@@ -50,6 +50,7 @@ from tests.simulator.backed_up_worlds import (
 from tests.simulator.chaos.automatic_backups import restore_on
 from tests.simulator.chaos.programs import SESSION_TTLS_S
 from tests.simulator.chaos.stopwatch import Stopwatch
+from tests.tiers import seeds
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
@@ -234,7 +235,7 @@ async def test_the_newest_backup_is_restored_although_the_clock_went_back(world:
     assert await restored_value(world) == b"new"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, before_soak=2))
 @pytest.mark.simulation
 async def test_a_graceful_stop_under_load_loses_no_acknowledged_write(world: World, seed: int) -> None:
     await start_with_backups(world)

@@ -22,6 +22,7 @@ from tauraft_plugins.groups.fsm import Groups
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.groups.messages import Join
 from tauraft_primitives.locks.messages import Acquire
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -117,6 +118,6 @@ async def story(world: World) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))])
+@pytest.mark.parametrize("seed", seeds(60, before_soak=1))
 def test_restarted_workers_never_wait_for_their_own_old_locks_and_leave_nothing_behind(seed: int) -> None:
     run_world(seed, story)

@@ -20,6 +20,7 @@ from tauraft.server.administration.members.membership import STOPPING_S
 from tauraft.server.state_machine import MemoryRow
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -151,7 +152,7 @@ async def test_a_dead_voter_keeps_its_vote_if_the_others_have_a_majority_without
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, before_soak=2))
 @pytest.mark.parametrize("staying", [1, 3])
 @pytest.mark.simulation(replicas=7)
 async def test_all_voters_and_some_learners_leave_at_once(world: World, staying: int, seed: int) -> None:

@@ -15,10 +15,9 @@ from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.batches import quickly
 from tests.simulator.chaos.editing.releases import EDITS, draw_releases
 from tests.simulator.chaos.editing.runs import play_edits
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
-# Guards name the seeds 0 and 2, and a guard cannot run a soak test.
-SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed in (0, 2) else pytest.mark.soak) for seed in range(40)]
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +26,8 @@ def _without_logs_and_frequent_collections() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(40, before_soak=1))
 def test_random_deployments_change_nothing_that_was_acknowledged(seed: int) -> None:
     outcome = play_edits(seed)
     assert outcome.acknowledged > 30, "the workload hardly worked"

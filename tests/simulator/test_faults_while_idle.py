@@ -12,6 +12,7 @@ from tauraft.errors import TauraftError
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.locks.messages import Acquire, Release
 from tests.simulator.idle_clusters import are_quiescent, isolate, replica_of
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -64,7 +65,7 @@ async def cause_a_fault(world: World, embedded: Embedded) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20))])
+@pytest.mark.parametrize("seed", seeds(20, before_soak=1))
 @pytest.mark.simulation
 async def test_faults_during_idleness_leave_locks_exclusive_and_no_session_behind(world: World, seed: int) -> None:
     world.other_namespaces = 1

@@ -18,6 +18,7 @@ from tauraft.server.replica import RIVAL_SILENCE_NS
 from tauraft_primitives.locks.messages import Acquire
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import Known, SimulatedHost, SimulatedHosts, play
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -141,9 +142,8 @@ async def start_in_any_order(hosts: SimulatedHosts, naming: str) -> None:
         assert await grants_a_lock(everyone[0])
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 8 else pytest.mark.soak) for seed in range(96)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(96, before_soak=len(NAMINGS)))
 def test_only_one_cluster_grants_locks_however_the_hosts_start(seed: int) -> None:
     turn, naming = divmod(seed, len(NAMINGS))
     play(seed, 2 + (turn + naming + 1) % 4, partial(start_in_any_order, naming=NAMINGS[naming]))

@@ -10,6 +10,7 @@ import trio
 from tauraft.errors import Refused, TauraftError
 from tauraft.simulator.world import World, run_world
 from tauraft_primitives.queues.messages import Ack, Enqueue, Length, TakeItems
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -17,7 +18,7 @@ ITEMS = 40
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2, before_soak=1))
 def test_every_queue_item_is_settled_once_despite_crashes(seed: int) -> None:
     run_world(seed, story)
 

@@ -13,6 +13,7 @@ from tauraft.node.namespace import Namespace
 from tauraft.server.replica import Replica
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, play
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -106,7 +107,7 @@ async def test_a_member_removed_while_absent_finds_the_new_members_and_rejoins(h
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, before_soak=1))
 @pytest.mark.parametrize("was_sent", [True, False])
 @pytest.mark.simulation(count=3)
 async def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_member_out(

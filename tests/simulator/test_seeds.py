@@ -35,8 +35,8 @@ REPLAYED_SEED = next(
     seed for seed in count() if (plan := draw_plan(seed)).restores and plan.delegates and plan.other_namespaces
 )
 SEEDS = [
-    pytest.param(seed, marks=() if seed == QUICK_SEED else SLOW if seed in BUSY_SEEDS else SOAK)
-    for seed in range(55)  # .ci/run plays five of these, and the soak plays 50
+    pytest.param(seed, marks=() if seed == QUICK_SEED else SLOW if seed == BUSY_SEEDS[0] else SOAK)
+    for seed in range(55)
     if seed != REPLAYED_SEED
 ]
 

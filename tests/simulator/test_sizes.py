@@ -20,6 +20,7 @@ from tauraft.fsm import FSM, Command, Context, Query, Table, TableName, answers,
 from tauraft.handle import State
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES, MAX_KEY_BYTES, MAX_ROW_BYTES, MIB
 from tauraft.simulator.world import SimulatedClient, World
+from tests.tiers import seeds
 from tests.watch.roamer import Roamer
 
 pytestmark = pytest.mark.untimed
@@ -108,7 +109,7 @@ async def do_something(client: SimulatedClient, random: Random, model: dict[str,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6, before_soak=2))
 @pytest.mark.simulation
 async def test_any_admitted_command_can_be_applied_answered_stored_and_watched(world: World, seed: int) -> None:
     random, model = Random(seed), dict[str, bytes]()

@@ -10,6 +10,7 @@ import trio
 from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member
 from tauraft.simulator.world import TIMING, World, run_world
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -47,7 +48,7 @@ def test_a_restarted_cluster_elects_a_leader_before_the_election_timeout(replica
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, before_soak=4))
 @pytest.mark.simulation
 async def test_a_restarted_follower_does_not_depose_the_leader(world: World, seed: int) -> None:
     world.start_all()

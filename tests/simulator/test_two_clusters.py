@@ -14,6 +14,7 @@ from tauraft_primitives.cron.messages import Declare, GetJob
 from tauraft_primitives.cron.specs import read_spec
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, met, play
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
@@ -69,16 +70,14 @@ async def test_a_member_that_missed_a_merge_joins_the_surviving_cluster(hosts: S
     await hosts.until(lambda: hosts.clusters() == {stays})
 
 
-def seeds(count: int) -> list[object]:
-    return [pytest.param(seed, marks=pytest.mark.slow if seed < 8 else pytest.mark.soak) for seed in range(count)]
-
-
-@pytest.mark.parametrize("seed", seeds(40))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(40, before_soak=4))  # one for each number of hosts
 def test_no_acknowledged_write_is_lost_when_two_clusters_meet(seed: int) -> None:
     play(seed, 2 + seed % 4, met)
 
 
-@pytest.mark.parametrize("seed", seeds(20))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(20, before_soak=3))  # one for each number of hosts
 def test_concurrent_conflicting_heals_leave_one_cluster_and_keep_or_archive_all_writes(
     seed: int, tmp_path: Path
 ) -> None:

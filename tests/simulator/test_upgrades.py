@@ -30,12 +30,13 @@ from tests.simulator.plugin_upgrades import (
     upgraded_without,
     version_of,
 )
+from tests.tiers import seeds
 
 pytestmark = pytest.mark.untimed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5, before_soak=1))
 @pytest.mark.simulation
 async def test_a_rolling_upgrade_runs_once_while_commands_go_on(world: World, seed: int) -> None:
     world.snapshot_commands = world.random.choice((5, 1_000))
