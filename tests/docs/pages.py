@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import re
 import sys
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
@@ -48,6 +49,29 @@ class Snippet:
 
 def named(page: Path) -> str:
     return str(page.relative_to(ROOT))
+
+
+def on_each(pages: Sequence[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
+    """Turn a check of one page into a single test, which reports every page that fails.
+
+    Most checks take less time than pytest would need to run them as a test of their own for each page.
+    """
+
+    def decorate(check: Callable[[Path], None]) -> Callable[[], None]:
+        def test() -> None:
+            failures = []
+            for page in pages:
+                try:
+                    check(page)
+                except Exception as failure:
+                    failure.add_note(f"in {named(page)}")
+                    failures.append(failure)
+            if failures:
+                raise ExceptionGroup("some pages fail the check", failures)
+
+        return test
+
+    return decorate
 
 
 def safety_rules() -> list[tuple[int, str, Path]]:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGES, ROOT, load_extension, named, safety_rules, section, table
+from tests.docs.pages import DOCS, PAGES, ROOT, load_extension, named, on_each, safety_rules, section, table
 
 pytestmark = pytest.mark.untimed
 
@@ -104,7 +104,7 @@ def test_every_cited_safety_rule_is_on_a_safety_page() -> None:
     assert len(cited) > 100 and {(path, number) for path, number in cited if number not in rules} == set()
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_every_file_and_test_named_exists(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for path, test in re.findall(rf"`((?:{'|'.join(CODE)})/[\w/.-]+)(?:::(\w+))?`", text):

@@ -22,7 +22,7 @@ from tests.archives import extract
 from tests.cluster.harness import Processes, Worker
 from tests.docs import pages
 from tests.docs.outputs import ShownOutput, matches, shown_outputs
-from tests.docs.pages import DOCS, PAGES, ROOT, named, snippets
+from tests.docs.pages import DOCS, PAGES, ROOT, named, on_each, snippets
 from tests.node import halls
 from tests.polling import wait_until
 from tools.quick_python import run
@@ -227,7 +227,7 @@ def untested_outputs(page: Path) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_every_output_on_a_page_is_compared_by_a_test(page: Path) -> None:
     assert untested_outputs(page) == [], "add a scenario to SCENARIOS, or mark Python's output with <!-- output -->"
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
-from tests.docs.pages import DOCS, PAGES, ROOT, named, section, table
+from tests.docs.pages import DOCS, PAGES, ROOT, named, on_each, section, table
 
 
 def fenced(page: Path, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_links_point_to_existing_files(page: Path) -> None:
     links = re.findall(r"\]\((?!https?:|#|mailto:)([^)#\s]+)", page.read_text(encoding="utf-8"))
     assert [link for link in links if not (page.parent / link).exists()] == []
@@ -29,7 +29,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_links_point_to_existing_headings(page: Path) -> None:
     links = re.findall(r"\]\(((?:[\w./-]+\.md)?)#([^)\s]+)\)", page.read_text(encoding="utf-8"))
     assert [
@@ -37,21 +37,21 @@ def test_links_point_to_existing_headings(page: Path) -> None:
     ] == []
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_python_snippets_compile(page: Path) -> None:
     for snippet in fenced(page, "python"):
         compile(snippet, named(page), "exec")
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_every_make_target_named_exists(page: Path) -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
-    targets = set(re.findall(r"^([a-z-]+):", makefile, flags=re.MULTILINE))
+    targets = set(re.findall(r"^([a-z0-9-]+):", makefile, flags=re.MULTILINE))
     commands = "\n".join(fenced(page, "console"))
-    assert set(re.findall(r"^\$ make ([a-z-]+)", commands, flags=re.MULTILINE)) <= targets
+    assert set(re.findall(r"^\$ make ([a-z0-9-]+)", commands, flags=re.MULTILINE)) <= targets
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if DOCS in page.parents], ids=named)
+@on_each([page for page in PAGES if DOCS in page.parents])
 def test_a_page_has_one_title(page: Path) -> None:
     text = re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
     assert len(re.findall(r"^# ", text, flags=re.MULTILINE)) == 1

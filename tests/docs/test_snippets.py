@@ -36,7 +36,7 @@ import tauraft
 from tauraft import config
 from tauraft.cli.main import root
 from tauraft.util.user_input import is_injected
-from tests.docs.pages import DOCS, PAGES, ROOT, Snippet, named, snippets
+from tests.docs.pages import DOCS, PAGES, ROOT, Snippet, named, on_each, snippets
 
 RUN = [ROOT / "README.md", *(page for page in PAGES if DOCS in page.parents and snippets(page, "python", "sql"))]
 
@@ -182,7 +182,7 @@ def test_every_documented_options_file_is_accepted(
     config.cluster_options("/raft/x", {})
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_every_documented_environment_variable_exists(page: Path) -> None:
     options = set(config._CHECKS) - {"plugins"}
     known = {f"TAURAFT_{option.upper()}" for option in options} | config.OTHER_VARIABLES
@@ -191,7 +191,7 @@ def test_every_documented_environment_variable_exists(page: Path) -> None:
     assert not [name for name in unknown if not is_injected(name, {name: "1"})]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
+@on_each(PAGES)
 def test_every_documented_tauraft_class_exists(page: Path) -> None:
     """Checks each name such as ``tauraft.Lock``, both in prose and in code."""
     text = re.sub(
