@@ -142,7 +142,7 @@ class RandomUse:
     def manage(self) -> None:
         choose, job = self.random.choice, self.random.choice(self.jobs)
         commands = [m.Trigger(job), m.Trigger(job), m.Pause(job, True), m.Pause(job, False), m.Pause(job, False)]
-        if self.replica.machine.state.level >= levels.NEWEST:
+        if self.replica.machine.state.level >= 8:
             commands.append(m.UpdateZones())
         delete = m.Delete(job, choose((True, False)), choose((True, False))) if self.is_new else m.Delete(job)
         if self.is_new and self.random.random() < 0.3:
@@ -271,7 +271,8 @@ class RandomUse:
 
 def play(seed: int, steps: int = 250) -> Counter[str]:
     """Play one sequence, and return how often each command was accepted."""
-    level, newest_level = (8, 8) if seed % 4 == 3 else ((6, 4, 5, 3, 6, 1)[seed % 6], 8 if seed % 4 == 2 else 6)
+    level = levels.NEWEST if seed % 4 == 3 else (6, 4, 5, 3, 6, 1)[seed % 6]
+    newest_level = levels.NEWEST if seed % 4 >= 2 else 6
     replica = CheckedReplica(Cron, level=level)
     replica.log, use = CronLog(replica.machine), RandomUse(seed, replica, newest_level)
     with small_limits():
