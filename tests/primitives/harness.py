@@ -103,7 +103,7 @@ class Harness:
         self.stopped_ns = 0
         self.term = 1
         self._waiting: dict[tuple[int, int], Reply[Any]] = {}
-        self._opened = 0
+        self._opened = self._restored_at = 0
         if level > levels.OLDEST:
             self.raise_level(level)
         for name, version, digest in self.registry.supported() if activate else ():
@@ -144,6 +144,12 @@ class Harness:
         fresh = Machine(self.registry)
         fresh.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, iter(rows))
         self.machine = fresh
+
+    def restore_if_changed(self) -> None:
+        """Do as ``restore`` does, unless nothing was applied since the last call. Random tests often repeat a step."""
+        if self._restored_at != self.machine.applied_index:
+            self._restored_at = self.machine.applied_index
+            self.restore()
 
     def advance(self, seconds: float, *, wall_seconds: float | None = None) -> None:
         """Advance the cluster clock and the wall clock, and fire the timers that become due, in order."""

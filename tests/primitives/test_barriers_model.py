@@ -69,7 +69,7 @@ class Meeting(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        self.replica.restore()
+        self.replica.restore_if_changed()
 
     @rule(who=st.integers(0, SESSIONS - 1), learned=st.booleans())
     def lose_session(self, who: int, learned: bool) -> None:

@@ -7,7 +7,7 @@ import pytest
 from tauraft.errors import InvalidArgument
 from tauraft.testing import check_fsm
 from tauraft.types import Owner
-from tauraft_plugins.console.fsm import MOST, Console
+from tauraft_plugins.console.fsm import Console
 from tauraft_primitives.console.messages import (
     Admit,
     AdmitOperator,
@@ -87,17 +87,23 @@ def test_sign_in_codes_and_visits_expire(replica: Harness, node: SessionOf) -> N
     assert replica.query(WhoVisits(VISIT)) is None
 
 
-def test_the_oldest_sign_in_code_is_evicted_at_the_limit(replica: Harness, node: SessionOf) -> None:
-    for number in range(MOST + 1):
+@pytest.fixture
+def most(monkeypatch: pytest.MonkeyPatch) -> int:
+    monkeypatch.setattr("tauraft_plugins.console.fsm.MOST", 10)
+    return 10
+
+
+def test_the_oldest_sign_in_code_is_evicted_at_the_limit(node: SessionOf, most: int) -> None:
+    for number in range(most + 1):
         node.run(Admit(hash_of(str(number))))
     assert not node.run(Enter("0", VISIT)).value
     assert node.run(Enter("1", VISIT)).value
 
 
-def test_a_flood_of_client_codes_does_not_sign_operators_out(replica: Harness, node: SessionOf) -> None:
+def test_a_flood_of_client_codes_does_not_sign_operators_out(replica: Harness, node: SessionOf, most: int) -> None:
     node.run(AdmitOperator(CODE))
     node.run(Enter("code", VISIT))
-    for number in range(MOST + 1):
+    for number in range(most + 1):
         node.run(Admit(hash_of(str(number))))
     assert replica.query(WhoVisits(VISIT)) is not None
 

@@ -126,7 +126,7 @@ class Electing(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        self.replica.restore()
+        self.replica.restore_if_changed()
 
     # ---- invariants ----
 

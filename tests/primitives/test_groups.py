@@ -302,7 +302,7 @@ class Sharing(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        self.replica.restore()
+        self.replica.restore_if_changed()
 
     @invariant()
     def no_partition_is_held_twice(self) -> None:

@@ -211,7 +211,7 @@ class Doing(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        self.replica.restore()
+        self.replica.restore_if_changed()
 
     @invariant()
     def only_the_first_runs_it(self) -> None:

@@ -410,7 +410,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def snapshot(self) -> None:
-        self.replica.restore()
+        self.replica.restore_if_changed()
         self.fsm = self.replica.fsm(Queues)
 
     # ---- invariants ----

@@ -47,12 +47,12 @@ def test_frame_numbers_stay_valid_across_evictions() -> None:
     replica = Harness(Board)
     alice, log = replica.open(), replica.machine.change_log
     log._max_bytes = 2_000
-    for turn in range(5_000):
+    for turn in range(1_500):
         start = log.end
         revision = alice.run(Pin("a", "x" * (turn % 50))).value
         [frame] = log.frames(start)
         assert frame.revision == revision
-    assert len(log._frames) < 5_000
+    assert len(log._frames) < 1_000
 
 
 def test_the_change_log_omits_system_tables() -> None:

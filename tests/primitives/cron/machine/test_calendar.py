@@ -194,13 +194,23 @@ def test_wildcard_schedules_follow_the_clock_whatever_the_dst_policy(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("zone", [BERLIN, NEW_YORK, LORD_HOWE, "Antarctica/Troll", "America/Nuuk", "Africa/Casablanca"])
-@pytest.mark.parametrize("line", ["*/15 * * * *", "30 0,1,2,3,23 * * *", "17 */7 * * *"])
-def test_ticks_are_ordered_and_match_the_local_wall_clock(zone: str, line: str) -> None:
+@pytest.mark.parametrize(("line", "per_day"), [("*/15 * * * *", 96), ("30 0,1,2,3,23 * * *", 5), ("17 */7 * * *", 4)])
+def test_ticks_around_a_change_of_offset_are_ordered_and_match_the_local_wall_clock(
+    zone: str, line: str, per_day: int
+) -> None:
     schedule = read_spec(line, zone)
     assert schedule.calendar is not None
-    found = ticks(schedule, datetime(2026, 1, 1, tzinfo=UTC), 2_000, repeat="both", gap="skip")
+    rules = zone_of(schedule.zone)  # the host's own zone database may have older rules
+    days = [datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=days) for days in range(500)]
+    changes = [a for a, b in pairwise(days) if a.astimezone(rules).utcoffset() != b.astimezone(rules).utcoffset()]
+    assert len(changes) >= 2
+    found = [
+        at
+        for day in changes
+        for at in ticks(schedule, day - timedelta(hours=12), 2 * per_day + 1, repeat="both", gap="skip")
+    ]
     assert all(earlier < later for earlier, later in pairwise(found))
     for at in found:
-        wall = at.astimezone(zone_of(schedule.zone))  # the host's own zone database may have older rules
+        wall = at.astimezone(rules)
         assert wall.minute in schedule.calendar.minutes and wall.hour in schedule.calendar.hours
     assert latest_tick(schedule, 0, micros(found[-1]), repeat="both", gap="skip") == micros(found[-1])

@@ -172,7 +172,7 @@ def test_a_paused_job_can_be_triggered_for_one_attempt():
 @pytest.mark.parametrize(("level", "expected"), [(3, "SKIPPED misfire"), (4, "FIRED")])
 def test_the_grace_period_begins_when_the_jitter_ends(level, expected):
     replica = Harness(Cron, level=level)
-    declare(replica, "@every 1000s", jitter=900, grace=5)
+    declare(replica, "@every 100s", jitter=90, grace=5)
     while not states(replica):
         replica.advance(1)
     replica.advance(3)

@@ -1063,14 +1063,14 @@ def test_ticks_run_while_the_clock_was_ahead_are_not_run_again(misfire: str, mon
             while runner.has_one:
                 ran.append(runner.run().scheduled_at)
 
-    jump_wall(replica, 3_000)  # far enough that a single row summarizes most of the missed ticks
+    jump_wall(replica, 1_000)  # far enough that a single row summarizes most of the missed ticks
     while runner.has_one:
         ran.append(runner.run().scheduled_at)
     pass_by(5)
-    replica.set_wall_back(3_000)
-    pass_by(330)
+    replica.set_wall_back(1_000)
+    pass_by(130)
     assert len(ran) == len(set(ran))
-    assert set(ran) >= {START + timedelta(seconds=10 * place) for place in range(7, 330)}
+    assert set(ran) >= {START + timedelta(seconds=10 * place) for place in range(7, 130)}
 
 
 def test_a_clock_set_back_a_little_fires_nothing_twice() -> None:

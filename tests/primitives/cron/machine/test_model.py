@@ -22,7 +22,6 @@ from hypothesis.stateful import (
 
 from tauraft import errors
 from tauraft.protocol.system import Tick
-from tauraft.server.state_machine import levels
 from tauraft.testing import check_fsm
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine.calendar import moment
@@ -97,11 +96,9 @@ class ModelRunner:
 
 
 class CronAgainstModel(RuleBasedStateMachine):
-    level = levels.NEWEST
-
     def __init__(self) -> None:
         super().__init__()
-        self.replica = Harness(Cron, level=self.level)
+        self.replica = Harness(Cron)
         self.operator = self.replica.open()
         self.jobs: dict[str, ModelJob] = {}
         self.ticks: list[ModelTick] = []
@@ -144,7 +141,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         if state != "FIRED":
             self.end(tick, state, reason)
 
-    def admit_from_level_8(self, job: str, at: int, reason: str | None) -> None:
+    def admit_single(self, job: str, at: int, reason: str | None) -> None:
         policy = self.jobs[job].policy
         live, pending = self.of(job, "held", "resting"), self.of(job, "pending")
         ahead = next(iter(live or (pending if policy.misfire != "all" else ())), None)
@@ -178,8 +175,8 @@ class CronAgainstModel(RuleBasedStateMachine):
         tick.doubts = []
 
     def fire(self, job: str, at: int, makes_up: bool, reason: str | None = None) -> None:
-        if self.level >= 8 and not makes_up:
-            self.admit_from_level_8(job, at, reason)
+        if not makes_up:
+            self.admit_single(job, at, reason)
         else:
             self.admit(job, at, makes_up, reason)
 
@@ -187,7 +184,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         policy = self.jobs[job].policy
         busy: Any = self.of(job, "held", "resting")
         pending = self.of(job, "pending")
-        if self.level > 1 and pending and policy.misfire != "all":
+        if pending and policy.misfire != "all":
             # Both jobs always have registered runners, so a tick that waits for a runner counts as running.
             if policy.overlap == "allow":
                 makes_up = True
@@ -198,7 +195,7 @@ class CronAgainstModel(RuleBasedStateMachine):
                 for tick in self.of(job, "pending"):
                     self.end(tick, "LOST" if tick.began else "SKIPPED", "overlap")
                 for tick in self.of(job, "held", "resting"):
-                    if self.level >= 4 and tick.state == "RUNNING" and not tick.may_be_stopped:
+                    if tick.state == "RUNNING" and not tick.may_be_stopped:
                         tick.reason = "cancelled"  # it keeps its place until its runner has been told
                     else:
                         self.end(tick, "LOST", "replaced")
@@ -260,8 +257,6 @@ class CronAgainstModel(RuleBasedStateMachine):
 
     def why_stopped(self, tick: ModelTick) -> str | None:
         """Return why a tick of an existing job gets no further attempt (SAFETY 59). A trigger earns one attempt."""
-        if self.level < 4:
-            return None
         if tick.reason == "cancelled":
             return "cancelled"
         if tick.is_orphan:
@@ -310,7 +305,7 @@ class CronAgainstModel(RuleBasedStateMachine):
 
     def stop_retries(self, job: str, reason: str) -> None:
         for tick in self.of(job, "resting"):
-            self.end(tick, "LOST" if tick.is_cut_off and self.level >= 5 else "FAILED", reason)
+            self.end(tick, "LOST" if tick.is_cut_off else "FAILED", reason)
 
     def held_by(self, token: int, runner: ModelRunner) -> ModelTick | None:
         return next(
@@ -353,7 +348,7 @@ class CronAgainstModel(RuleBasedStateMachine):
     @rule(place=st.integers(0, 2))
     def serve(self, place: int) -> None:
         runner = self.runners[place]
-        first = "ab"[(self.replica.machine.state.revision + 1) % 2] if self.level > 1 else "a"
+        first = "ab"[(self.replica.machine.state.revision + 1) % 2]
         reply = runner.session.run(Serve())
         if runner.waits:
             with pytest.raises(errors.InvalidCommand):
@@ -476,8 +471,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         """
         while True:
             events: list[tuple[bool, int, ModelTick | str]] = [
-                (self.level >= 8 and tick.where == "resting", due - self.cluster_now, tick)
-                for due, tick in self.deadlines()
+                (tick.where == "resting", due - self.cluster_now, tick) for due, tick in self.deadlines()
             ]
             events += [(True, due - self.now, job) for due, job in self.comings()]
             overdue = [event for event in events if event[1] <= 0]
@@ -494,8 +488,8 @@ class CronAgainstModel(RuleBasedStateMachine):
         tick.due = None
         if tick.where == "resting":
             self.back(tick)
-        elif self.level > 1 or (tick.job in self.jobs and self.jobs[tick.job].policy.timeout is not None):
-            if self.level >= 8 and self.is_exclusive(tick.job):
+        else:
+            if self.is_exclusive(tick.job):
                 self.left_over[tick.token] = tick.job, tick.session
             self.failed(tick)
 
@@ -521,8 +515,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         if job.is_paused:
             for tick in self.of(name, "pending"):
                 self.end(tick, "LOST" if tick.began else "SKIPPED", "paused")
-            if self.level >= 4:
-                self.stop_retries(name, "paused")
+            self.stop_retries(name, "paused")
         else:
             job.mark = max(job.mark, self.now)
         self.settle()
@@ -537,11 +530,11 @@ class CronAgainstModel(RuleBasedStateMachine):
             self.end(tick, "LOST" if tick.began else "SKIPPED", "deleted")
         self.stop_retries(name, "deleted")
         for tick in self.of(name, "held"):
-            tick.is_orphan = self.level >= 4
+            tick.is_orphan = True
 
     @rule()
     def snapshot(self) -> None:
-        self.replica.restore()
+        self.replica.restore_if_changed()
 
     # ---- invariants ----
 
@@ -574,15 +567,10 @@ class CronAgainstModel(RuleBasedStateMachine):
         return order
 
 
-class CronAgainstModelAtTheOldestLevel(CronAgainstModel):
-    level = levels.OLDEST
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [CronAgainstModel, CronAgainstModelAtTheOldestLevel])
-def test_random_cron_operations_match_the_model(model: type[CronAgainstModel]) -> None:
+def test_random_cron_operations_match_the_model() -> None:
     chosen = settings(max_examples=60, stateful_step_count=40, deadline=None, derandomize=True)
-    run_state_machine_as_test(model, settings=chosen)
+    run_state_machine_as_test(CronAgainstModel, settings=chosen)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import firing
 from tauraft_plugins.cron.machine.due import MAX_CAUGHT_UP, MAX_SKIPPED_ROWS, MISSED_OF_ALL
 from tauraft_plugins.cron.machine.tables import CROSSES_GAPS
-from tauraft_primitives.cron.messages import Pause, Plan, Put
+from tauraft_primitives.cron.messages import Declare, Pause, Plan, Policy, Put
 from tauraft_primitives.cron.specs import read_spec
 from tests.primitives.cron.jobs import START, Runner, declare, done, offsets, rows, states
 from tests.primitives.harness import SECOND_NS, Harness
@@ -25,8 +25,9 @@ def jump(replica: Harness, seconds: float) -> None:
 
 def beside_other_jobs(count: int, level: int = levels.NEWEST) -> Harness:
     replica = Harness(Cron, level=level)
+    session, rare = replica.open(), read_spec("@every 3000d")
     for number in range(count):
-        declare(replica, "0 0 29 2 *", f"other-{number}")
+        done(session.run(Declare(f"other-{number}", rare, Policy(run_on="any"))))
     return replica
 
 

@@ -32,7 +32,7 @@ class Meter(Harness):
     def __init__(self) -> None:
         super().__init__(*BUNDLED, Mailer)
         self.costs: list[Cost] | None = None
-        self.handled: set[Handler] = set()  # the (plugin, tag) pairs of the measured steps
+        self.handled: set[Handler] = set()  # the (plugin, tag) pairs of the steps so far
         self.withdrawn: set[Handler] = set()
         self.errors: list[BaseException] = []
         self.machine.runner.monitor.observer = self
@@ -41,8 +41,7 @@ class Meter(Harness):
         self.machine.answers.checkpoints.is_due = lambda *entry: False  # type: ignore[method-assign]
 
     def entering(self, handler: Handler) -> None:
-        if self.costs is not None:
-            self.handled.add(handler)
+        self.handled.add(handler)
 
     def left(self, outer: Handler | None) -> None:
         pass
@@ -51,10 +50,10 @@ class Meter(Harness):
         # Each step has a time of its own, so that timers do not share deadlines by chance.
         self.now_ns += 1_000
         self.wall_ns += 1_000
-        if self.costs is None:
-            return act()
         if isinstance(what, Message):
             self.handled.add((what.fsm, what.tag))
+        if self.costs is None:
+            return act()
         tables, results = list(self.machine.tables), list[R]()
         self.machine.tables.size_bytes()  # like a checkpoint, this catches up with earlier commands
         visited = sum([table.visited for table in tables])

@@ -52,6 +52,7 @@ class Played(NamedTuple):
 
 def play(bystanders: int, *, is_measured: bool = True) -> Played:
     world, costs = World(bystanders), dict[str, list[Cost]]()
+    world.handled.clear()
     for story in STORIES:
         world.costs = costs.setdefault(story.__name__, []) if is_measured else None
         story(world)
@@ -59,19 +60,15 @@ def play(bystanders: int, *, is_measured: bool = True) -> Played:
 
 
 @pytest.fixture(scope="module")
-def few() -> Played:
-    play(FEW, is_measured=False)  # the first use of each type builds its codec
-    return play(FEW)
-
-
-@pytest.fixture(scope="module")
-def many(few: Played) -> Played:
-    return play(MANY)
+def unmeasured() -> Played:
+    return play(FEW, is_measured=False)
 
 
 @pytest.mark.slow
-def test_the_cost_of_a_step_does_not_grow_with_unrelated_state(few: Played, many: Played) -> None:
+@pytest.mark.usefixtures("unmeasured")  # the first use of each type builds its codec
+def test_the_cost_of_a_step_does_not_grow_with_unrelated_state() -> None:
     """Covers: SAFETY 79."""
+    few, many = play(FEW), play(MANY)
     changed = [
         f"{story}, step {number}, {small.what}: {small.rows} rows and {small.lines} lines become {large.rows} and "
         f"{large.lines}"
@@ -83,17 +80,17 @@ def test_the_cost_of_a_step_does_not_grow_with_unrelated_state(few: Played, many
     assert not changed, "\n".join(changed)
 
 
-def test_every_command_query_and_timer_is_measured(few: Played) -> None:
+def test_every_command_query_and_timer_is_measured(unmeasured: Played) -> None:
     kinds = [*system.MESSAGES, *delegation.MESSAGES, *(kind for fsm in BUNDLED for kind in fsm.messages())]
-    missing = {kind for kind in kinds if (kind.fsm, kind.tag) not in few.world.handled}
+    missing = {kind for kind in kinds if (kind.fsm, kind.tag) not in unmeasured.world.handled}
     unused = sorted(f"{kind.fsm}/{kind.tag}" for kind in missing - UNMEASURED.keys())
     assert not unused, f"send {', '.join(unused)} in a story of {STORIES_FILE}, which measures what each message costs"
     assert missing == UNMEASURED.keys(), "remove from UNMEASURED the messages that a story now sends"
 
 
-def test_every_withdrawal_is_measured(few: Played) -> None:
+def test_every_withdrawal_is_measured(unmeasured: Played) -> None:
     kinds = {(kind.fsm, kind.tag) for fsm in BUNDLED for kind in fsm.messages() if fsm.withdraw_handler(kind)}
-    assert kinds - few.world.withdrawn == set(), f"withdraw each new command in a story of {STORIES_FILE}"
+    assert kinds - unmeasured.world.withdrawn == set(), f"withdraw each new command in a story of {STORIES_FILE}"
 
 
 def test_the_bystanders_fill_every_table() -> None:

@@ -86,7 +86,8 @@ def test_the_rise_to_level_8_replaces_stored_entries_and_keeps_their_size_in_the
     assert replica.machine.tables.index_bytes == stored_bytes > 0
 
 
-def test_the_rise_to_level_8_gives_up_a_migration_that_stores_entries():
+def test_the_rise_to_level_8_gives_up_a_migration_that_stores_entries(monkeypatch):
+    desks.use_small_portions(monkeypatch)
     replica = desks.started(desks.Second, level=levels.LOGS_EFFECTS - 1)
     desks.activate(replica, desks.Second)
     replica.raise_level(levels.LOGS_EFFECTS)
@@ -94,7 +95,7 @@ def test_the_rise_to_level_8_gives_up_a_migration_that_stores_entries():
     assert desks.version_of(replica) == 1
     desks.activate(replica, desks.Second)
     desks.finish(replica)
-    assert len(replica.fsm(desks.Second).by_author) == 2_000
+    assert len(replica.fsm(desks.Second).by_author) == 200
 
 
 def test_a_migration_that_is_resumed_without_an_index_converts_every_row():

@@ -57,7 +57,7 @@ def continue_in(machine, replica):
 
 
 def test_a_plugin_can_be_left_out_while_it_is_being_migrated():
-    replica = started(Second)
+    replica = started(Second, rows=2_000)
     activate(replica, Second)
     machine = RecoveryMachine(Registry(), [NAME])
     continue_in(machine, replica)

@@ -15,6 +15,7 @@ from tests.primitives.harness import Harness
 
 NAME = "test.desks"
 PORTION_S = BETWEEN_PORTIONS_NS / 1e9
+SMALL_PORTION_ROWS = 25
 
 
 @dataclass(frozen=True)
@@ -149,7 +150,12 @@ def trial_error(replica, fsm):
     return trio.run(run)
 
 
-def started(*fsms, rows=2_000, **options):
+def use_small_portions(monkeypatch):
+    """Divide the rows of ``started`` into eight portions."""
+    monkeypatch.setattr("tauraft.server.state_machine.upgrades.successor.PORTION_ROWS", SMALL_PORTION_ROWS)
+
+
+def started(*fsms, rows=200, **options):
     """Return a replica that has all ``fsms``, runs version 1 of each plugin, and has ``rows`` notes."""
     replica = Harness(First, *fsms, activate=False, **options)
     for fsm in (First, *fsms):

@@ -7,7 +7,22 @@ import pytest
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.system import AbandonUpgrade, Activate, BeginMigration, Suspend, TryVersion
 from tauraft.server.state_machine.upgrades.activation import ABANDONED, RAISED
-from tests.server.state_machine.upgrades.desks import NAME, Note, Second, Take, Write, finish, started, version_of
+from tests.server.state_machine.upgrades.desks import (
+    NAME,
+    Note,
+    Second,
+    Take,
+    Write,
+    finish,
+    started,
+    use_small_portions,
+    version_of,
+)
+
+
+@pytest.fixture(autouse=True)
+def _small_portions(monkeypatch):
+    use_small_portions(monkeypatch)
 
 
 class Picky(Second, version=2):
@@ -36,7 +51,7 @@ def rehearse(replica, term):
 
 
 def test_staged_rows_count_less_than_written_rows_towards_the_next_snapshot():
-    replica = started(Picky, rows=2_000)
+    replica = started(Picky)
     written = replica.machine.counts.changed_rows
     converted(replica)
     assert written / 5 < replica.machine.counts.changed_rows - written < written * 0.6

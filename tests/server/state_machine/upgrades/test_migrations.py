@@ -15,13 +15,13 @@ from tauraft.protocol.system import Retire, SetQuota, Suspend
 from tauraft.server.state_machine import Machine, Registry, levels
 from tauraft.server.state_machine.upgrades import activation
 from tauraft.server.state_machine.upgrades.rows import why_not_after
-from tauraft.server.state_machine.upgrades.successor import PORTION_ROWS
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Put
 from tests.primitives.harness import Harness
 from tests.server.state_machine.upgrades.desks import (
     NAME,
     PORTION_S,
+    SMALL_PORTION_ROWS,
     Count,
     Desk,
     First,
@@ -33,10 +33,16 @@ from tests.server.state_machine.upgrades.desks import (
     activate,
     finish,
     started,
+    use_small_portions,
     version_of,
 )
 
-NOTES = {str(key): Note(f"a{key % 3}", f"note {key}") for key in range(2_000)}
+NOTES = {str(key): Note(f"a{key % 3}", f"note {key}") for key in range(200)}
+
+
+@pytest.fixture(autouse=True)
+def _small_portions(monkeypatch):
+    use_small_portions(monkeypatch)
 
 
 def upgraded(fsm, **options):
@@ -59,10 +65,10 @@ def test_a_migration_runs_in_bounded_batches_and_resumes_from_a_snapshot():
         assert replica.machine.state.paused == NAME, "a snapshot from a migration must keep the plugin paused"
         replica.advance(PORTION_S)
     assert len(progress) > 4
-    assert all(0 < after - before <= PORTION_ROWS for before, after in pairwise(progress))
+    assert all(0 < after - before <= SMALL_PORTION_ROWS for before, after in pairwise(progress))
     replica.restore()
     assert dict(replica.fsm(Second).notes) == NOTES
-    assert replica.fsm(Second).by_author.count("a1") == 667
+    assert replica.fsm(Second).by_author.count("a1") == 67
     assert not replica.machine.system.migrations
 
 
@@ -104,7 +110,7 @@ def test_a_snapshot_from_a_migration_at_level_4_needs_both_versions_except_for_a
         replica.advance(1)
     replica.machine.begin_anew(10**6, raises_ids=False)
     finish(replica)
-    assert (version_of(replica), replica.query(Count())) == (1, 2_000)
+    assert (version_of(replica), replica.query(Count())) == (1, 200)
 
 
 @pytest.mark.parametrize("level", [2, 3, 4])
@@ -137,7 +143,7 @@ def migrating(convert, **options):
 
         @migrates(First, "notes")
         def migrate(self, key, text, context):
-            return convert(self, key, text, context) if key == 1_500 else (key, text)
+            return convert(self, key, text, context) if key == 150 else (key, text)
 
     return Next
 
@@ -157,7 +163,7 @@ def migrating(convert, **options):
 def test_a_migration_that_fails_late_leaves_the_old_version_as_it_was(convert, message):
     replica, errors = upgraded(migrating(convert))
     assert message in str(errors[0])
-    assert errors[0].__notes__ == [f"while migrating the row 1500 of {NAME}/notes"]
+    assert errors[0].__notes__ == [f"while migrating the row 150 of {NAME}/notes"]
     assert replica.machine.row_digests()[NAME] == started().machine.row_digests()[NAME]
     assert replica.machine.system.trials[NAME].failure == activation.NOT_MIGRATED
     assert replica.open().run(Write(1, "a/b")).value == 1
@@ -167,7 +173,7 @@ def test_a_migration_that_fails_late_leaves_the_old_version_as_it_was(convert, m
 
 def test_drops_allows_a_migration_to_discard_rows():
     fsm = migrating(lambda self, key, text, context: None, drops=("notes",))
-    assert set(range(2_000)) - set(upgraded(fsm)[0].fsm(fsm).notes) == {1_500}
+    assert set(range(200)) - set(upgraded(fsm)[0].fsm(fsm).notes) == {150}
 
 
 def test_rows_can_move_to_another_table_and_be_summed_up():
@@ -181,11 +187,11 @@ def test_rows_can_move_to_another_table_and_be_summed_up():
             return (text[:2], key), text[3:]
 
     fsm = upgraded(Next)[0].fsm(Next)
-    assert (len(fsm.notes), len(fsm.archive), fsm.archive["a2", 5]) == (0, 2_000, "note 5")
-    assert dict(fsm.totals) == {"a0": 667, "a1": 667, "a2": 666}
+    assert (len(fsm.notes), len(fsm.archive), fsm.archive["a2", 5]) == (0, 200, "note 5")
+    assert dict(fsm.totals) == {"a0": 67, "a1": 67, "a2": 66}
 
 
-@pytest.mark.parametrize(("level", "index_rows"), [(levels.LOGS_EFFECTS - 1, 2_000), (levels.NEWEST, 0)])
+@pytest.mark.parametrize(("level", "index_rows"), [(levels.LOGS_EFFECTS - 1, 200), (levels.NEWEST, 0)])
 def test_a_new_field_or_stored_index_is_added_by_a_batched_migration(level, index_rows):
     @dataclass(frozen=True)
     class Longer(Note):
@@ -201,14 +207,14 @@ def test_a_new_field_or_stored_index_is_added_by_a_batched_migration(level, inde
     for fsm in (Second, Indexed, Widened):
         activate(replica, fsm)
         assert sum(row.total for row in replica.machine.system.migrations.values()) == (
-            index_rows if fsm is Indexed else 2_000
+            index_rows if fsm is Indexed else 200
         )
         finish(replica)
         if fsm is Indexed:
             replica.open().run(Write(7, "new/text"))
             indexed = replica.fsm(fsm)
             assert indexed.by_text.get("text") == indexed.by_author.get("new") == ("7", Note("new", "text"))
-            assert len(indexed.by_text) == len(indexed.by_author) == 2_000
+            assert len(indexed.by_text) == len(indexed.by_author) == 200
     assert replica.fsm(Widened).notes["7"] == Longer("new", "text")
     assert [table.name for table in replica.machine.tables if table.owner == NAME] == [f"{NAME}/line", f"{NAME}/notes"]
 
@@ -226,7 +232,7 @@ def test_a_shared_table_forgets_the_new_index_if_the_last_step_fails():
 
 def test_the_staged_rows_take_no_quota_from_other_plugins():
     replica = started(Second, KeyValue)
-    replica.system(SetQuota(replica.machine.tables.size_bytes() + 10_000, False))
+    replica.system(SetQuota(replica.machine.tables.size_bytes() + 3_000, False))
     activate(replica, Second)
     replica.advance(3 * PORTION_S)
     assert replica.open().run(Put("key", b"value")).value

@@ -32,9 +32,15 @@ from tests.server.state_machine.upgrades.desks import (
     activate,
     finish,
     started,
+    use_small_portions,
 )
 
 OTHER = "test.other"
+
+
+@pytest.fixture(autouse=True)
+def _small_portions(monkeypatch):
+    use_small_portions(monkeypatch)
 
 
 @dataclass(frozen=True)
@@ -162,7 +168,7 @@ def test_sessions_end_on_time_and_the_plugin_learns_of_it_afterwards(replica):
     holder.learn()
     activate(replica, Second)
     assert waiter.run(Fenced(token)).value
-    assert replica.query(Count()) == 2_000
+    assert replica.query(Count()) == 200
     leaver.withdraw(leaving)
     holder.end()
     assert (leaving.is_withdrawn, replica.machine.sessions.get(holder.id), waiting.is_done) == (True, None, False)
@@ -182,7 +188,7 @@ def test_queries_wait_only_for_an_ended_session_that_holds_something(replica):
     activate(replica, Second)
     bystander.end()
     replica.restore()
-    assert replica.query(Count()) == 2_000
+    assert replica.query(Count()) == 200
     holder.end()
     with pytest.raises(PluginSuspended):
         replica.query(Count())
