@@ -150,10 +150,10 @@ def test_only_the_plugin_whose_timers_never_end_is_suspended(clock: str) -> None
 @pytest.mark.slow
 def test_a_few_recurring_timers_are_not_blamed_while_old_ones_drain() -> None:
     async def story(world: World, client: SimulatedClient) -> None:
-        await client.submit(Crowd.spread(12 * AT_ONCE, "wall"))
+        await client.submit(Crowd.spread(12 * AT_ONCE, "cluster"))
         await client.submit(Bystander.set_for_later(AT_ONCE))
         world.nodes[0].slow_disk(lambda: SYNC_S)
-        await client.submit(Bystander.set(AT_ONCE - 5, MILLISECOND_NS // 10, "wall", True))
+        await client.submit(Bystander.set(AT_ONCE - 5, MILLISECOND_NS // 10, "cluster", True))
         await call_for(client, Bystander, 10)
         assert 0 < len(machine_of(world).state.fsms[Crowd.fsm_name].rung) < 12 * AT_ONCE, "the backlog did not last"
         assert not suspended(world)

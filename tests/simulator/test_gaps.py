@@ -120,11 +120,13 @@ def test_a_new_leader_proposes_nothing_after_a_gap_until_it_knows_the_timers() -
         with patch.object(Applying, "apply", apply_later):
             await gaps.stop(site.world, WEEKEND_S)
             leader = await site.world.wait_for_leader()
+            last_index = leader.replica.raft.last_index
             leader.replica.proposer.propose_first(leader.replica.maintenance.upkeep.announcement())
             await trio.sleep(1)
+            assert leader.replica.raft.last_index == last_index
         for applying, entries in withheld.items():
             apply(applying, entries)
-        await site.until_catching_up()
+        await site.caught_up()
 
     play(story, plugins=())  # beside a third-party plugin, a new leader always applies its log before it proposes
 

@@ -32,8 +32,9 @@ async def roll_back(world, plugin):
     world.start_all()
     async with world.client() as client:
         await client.submit(Book("seat"))
-        await trio.sleep(1)
-        await client.submit(Put("causes a checkpoint", b""))
+        for _ in range(2):  # the first checkpoint is not compared, because it covers the entries of level 1
+            await trio.sleep(1)
+            await client.submit(Put("causes a checkpoint", b""))
     await restart(late, world.plugins)
     await world.wait_until(lambda: late.replica and ADDED in late.replica.machine.system.manifest)
     leader = await world.wait_for_leader()
