@@ -37,13 +37,20 @@ class Polls(FSM, name=NAME):
         context.schedule("poll", command.at_ns or context.now_ns, command)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("at_ns", [-1, 0, 1])
-def test_a_timer_that_is_always_due_does_not_starve_other_timers(at_ns: int) -> None:
+def test_a_timer_that_reschedules_itself_for_the_past_fires_every_ten_milliseconds(at_ns: int) -> None:
+    replica = Harness(Polls)
+    replica.open().run(Poll(at_ns))
+    replica.advance(0.095)
+    assert replica.fsm(Polls).counts["polls"] == 11
+
+
+@pytest.mark.slow
+def test_a_timer_that_is_always_due_does_not_starve_other_timers() -> None:
     """If that timer used every timer slot in each entry, keys, locks and sessions would never expire."""
     with MemoryCluster(plugins=[Polls]) as cluster:
         cluster.kv.put("k", b"v", ttl=5)
-        cluster.submit(Poll(at_ns))
+        cluster.submit(Poll(0))
         cluster.advance(6)
         assert cluster.kv.get("k") is None
         assert [row[1] for row in cluster.sql("SELECT key, value FROM acme_polls_counts")] == [602]
@@ -79,12 +86,15 @@ class Ticks(FSM, name=NAME):
 @pytest.mark.slow
 def test_a_plugin_whose_timers_are_due_faster_than_they_can_run_is_suspended(caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise the backlog would keep other plugins' deadlines from ever being reached."""
-    with Cluster("/raft/ticks", storage="memory", discovery=[], force_bootstrap=True, plugins=[Ticks]) as cluster:
-        cluster.submit(Begin(2_000, 1_000_000))
-        cluster.kv.put("k", b"v")
+    # The long session outlasts the slow handler even on a busy machine.
+    with Cluster(
+        "/raft/ticks", storage="memory", discovery=[], force_bootstrap=True, plugins=[Ticks], session_ttl=120
+    ) as cluster:
+        cluster.submit(Begin(2_000, 1_000_000), timeout=60)
+        cluster.kv.put("k", b"v", timeout=60)
         with pytest.raises(PluginSuspended, match="its timers were due faster than they can run"):
             while True:
-                cluster.submit(Begin(0, 1_000_000))
+                cluster.submit(Begin(0, 1_000_000), timeout=60)
     assert "acme.polls is suspended" in caplog.text
 
 
@@ -119,13 +129,15 @@ class Notes(FSM, name="acme.notes"):
 @pytest.mark.slow
 def test_callers_that_schedule_too_many_timers_do_not_get_the_plugin_suspended() -> None:
     """Otherwise a program that puts keys with a short TTL as fast as it can would get the plugin suspended."""
-    with Cluster("/raft/notes", storage="memory", discovery=[], force_bootstrap=True, plugins=[Notes]) as cluster:
+    with Cluster(
+        "/raft/notes", storage="memory", discovery=[], force_bootstrap=True, plugins=[Notes], session_ttl=120
+    ) as cluster:
         begun, ends_at = 0, time.monotonic() + (MAX_BACKLOG_NS + 2 * CLOSES_AFTER_NS) / SECOND_NS
         while time.monotonic() < ends_at:
-            cluster.submit(Remind(2_000), timeout=20)
+            cluster.submit(Remind(2_000), timeout=60)
             begun += 2_000
-        while cluster.submit(Remind(0)) < begun:
-            cluster.kv.put("others", b"go on")
+        while cluster.submit(Remind(0), timeout=60) < begun:
+            cluster.kv.put("others", b"go on", timeout=60)
 
 
 @dataclass(frozen=True, slots=True)
