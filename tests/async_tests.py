@@ -17,7 +17,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -83,6 +83,14 @@ def world() -> Simulation:
     from tauraft.simulator.world import run_world
 
     return Simulation(run_world)
+
+
+@pytest.fixture
+def rare_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Halve the cost of a simulation that is mostly idle. Do not use this in a test of Raft's own timing."""
+    from tauraft.simulator.world import TIMING
+
+    monkeypatch.setattr("tauraft.simulator.world.TIMING", replace(TIMING, heartbeat_s=0.2))
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -14,7 +14,7 @@ from tauraft.server.replica.maintenance.old_plugin_versions import OldVersions
 from tauraft.testing.rolling_upgrade import UpgradeFailed, restart_with
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2, started, version_of
 
-pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0)]
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0), pytest.mark.usefixtures("rare_heartbeats")]
 
 
 class OtherRows(TallyV2, version=2):

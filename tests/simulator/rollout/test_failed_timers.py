@@ -12,6 +12,7 @@ from tauraft.testing import SimulatedCluster
 
 pytestmark = [pytest.mark.untimed, pytest.mark.slow]
 COUNT = 200
+EXPIRY_S = 30  # longer than a deployment
 
 
 def release(is_mended, calls):
@@ -69,7 +70,7 @@ def store(edit=0, lookup="del"):
         def put(self, context: Context, key: str, expires: bool) -> None:
             self.rows[key] = edit
             if expires:
-                context.schedule(key, timedelta(seconds=100), Store.expire(key))
+                context.schedule(key, timedelta(seconds=EXPIRY_S), Store.expire(key))
 
         @applies
         def expire(self, context: Context, key: str) -> None:
@@ -108,7 +109,7 @@ def fail_expiry(simulated, client, plugin):
     """Let the timer of the row "k" fail, because the row was deleted before."""
     client.submit(plugin.put("k", True))
     client.submit(plugin.expire("k"))
-    simulated.advance(101)
+    simulated.advance(EXPIRY_S + 1)
     assert failed_timers(client)
 
 
@@ -228,7 +229,7 @@ def test_a_timer_that_missed_a_row_which_it_had_deleted_fires_after_a_deployment
     with SimulatedCluster(plugins=[plugin]) as simulated:
         client = simulated.client()
         client.submit(plugin.put("k", True))
-        simulated.advance(101)
+        simulated.advance(EXPIRY_S + 1)
         assert failed_timers(client)
         simulated.upgrade([store()])
         simulated.advance(5)

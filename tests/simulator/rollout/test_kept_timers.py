@@ -6,7 +6,7 @@ import trio
 from tauraft.server.administration import report
 from tests.simulator.rollout.releases import deploy, release, start
 
-pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0)]
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0), pytest.mark.usefixtures("rare_heartbeats")]
 Old = release()
 
 

@@ -5,13 +5,13 @@ import trio
 
 from tests.simulator.rollout.releases import deploy, start, start_with_canary
 
-pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0)]
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0), pytest.mark.usefixtures("rare_heartbeats")]
 
 
 async def stays_with(world, node):
     await world.wait_until(lambda: world.leader is node, 5)
     term = node.replica.raft.term
-    await trio.sleep(60)
+    await trio.sleep(35)  # a silent member counts as dead after 30 s
     return world.leader is node and node.replica.raft.term == term
 
 

@@ -9,7 +9,7 @@ from tauraft.fsm.codecs.payloads import encode_message
 from tauraft.protocol.system import Transaction
 from tests.simulator.rollout.releases import deploy, put_in_the_lead, release, start, start_with_canary
 
-pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0)]
+pytestmark = [pytest.mark.untimed, pytest.mark.simulation(seed=0), pytest.mark.usefixtures("rare_heartbeats")]
 EDITS = "discount", "tip", "total"
 New = release(*EDITS)
 CALLS = {
