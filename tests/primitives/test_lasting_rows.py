@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from datetime import UTC, datetime
 
 import pytest
@@ -45,10 +46,17 @@ def tables_with_lasting_rows(cluster: MemoryCluster) -> set[str]:
     return found - {"tauraft_cron_zones"}  # the page says that these rows cannot be deleted
 
 
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[MemoryCluster]:
+    """Share one cluster between the cases, each of which must leave no rows."""
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
 @pytest.mark.parametrize("call", sorted({*CALLS, *CREATED_BY}))
-def test_the_documented_call_deletes_the_row(tauraft_cluster: MemoryCluster, call: str) -> None:
+def test_the_documented_call_deletes_the_row(cluster: MemoryCluster, call: str) -> None:
     assert call in CALLS
-    CREATED_BY[call](tauraft_cluster)
-    assert tables_with_lasting_rows(tauraft_cluster)
-    eval(f"cluster.{call}", {"cluster": tauraft_cluster, **NAMES})
-    assert tables_with_lasting_rows(tauraft_cluster) == set()
+    CREATED_BY[call](cluster)
+    assert tables_with_lasting_rows(cluster)
+    eval(f"cluster.{call}", {"cluster": cluster, **NAMES})
+    assert tables_with_lasting_rows(cluster) == set()

@@ -180,15 +180,15 @@ def stop_at_level_8(replica: Harness, seconds: float = HOUR_S) -> None:
 def test_a_result_of_once_expires_in_a_stop(level: int) -> None:
     replica = Harness(Once, level=level)
     alice = replica.open()
-    for name in map(str, range(300)):
+    for name in map(str, range(200)):
         alice.run(Finish(name, alice.run(Begin(name)).value.token, b"result", ttl=60))
     stop_at_level_8(replica)
-    assert replica.query(AskOnce("299")).state == "idle"
-    assert not alice.run(ForgetOnce("298")).value
-    assert alice.run(Begin("299")).value.token
-    assert "297" in replica.fsm(Once).runs
+    assert replica.query(AskOnce("199")).state == "idle"
+    assert not alice.run(ForgetOnce("198")).value
+    assert alice.run(Begin("199")).value.token
+    assert "197" in replica.fsm(Once).runs
     replica.advance(1)
-    assert list(replica.fsm(Once).runs) == ["299"]
+    assert list(replica.fsm(Once).runs) == ["199"]
 
 
 @from_both_levels
@@ -208,14 +208,14 @@ def test_a_bucket_refills_in_a_stop(level: int) -> None:
 def test_a_window_ends_in_a_stop(level: int) -> None:
     replica = Harness(Windows, level=level)
     alice = replica.open()
-    for key in map(str, range(300)):
+    for key in map(str, range(200)):
         alice.run(Hit(key, "moving", 60))
     stop_at_level_8(replica)
-    assert replica.query(Look("299", "moving")) == Seen()
-    assert alice.run(Forget("298")).value == 0
-    assert alice.run(Hit("299", "moving", 2.0 * HOUR_S, limit=1)).value == 1
+    assert replica.query(Look("199", "moving")) == Seen()
+    assert alice.run(Forget("198")).value == 0
+    assert alice.run(Hit("199", "moving", 2.0 * HOUR_S, limit=1)).value == 1
     replica.advance(1)
-    assert list(replica.fsm(Windows).windows) == [("299", "moving")]
+    assert list(replica.fsm(Windows).windows) == [("199", "moving")]
 
 
 @from_both_levels

@@ -176,8 +176,7 @@ def test_hundreds_of_items_that_die_of_a_lower_limit_are_reported_in_order(repli
 
 
 def test_more_deaths_in_one_entry_than_an_entry_fires_timers_are_all_reported(replica: Harness, me: SessionOf) -> None:
-    for number in range(600):
-        me.run(Mailer.send(str(number)))
+    me.run(Transaction(tuple(encode_message(Mailer.send(str(number))) for number in range(600))))
     buries = [encode_message(Bury(one.token, "bad")) for one in me.run(TakeItems("q", count=600)).value]
     me.run(Transaction(tuple(buries)))
     assert [letter.id for letter in letters(replica)] == [str(number) for number in range(600)]

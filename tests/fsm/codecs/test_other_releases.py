@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
 from enum import Enum
+from functools import cache
 from random import Random
 
 import pytest
@@ -18,9 +19,10 @@ from tauraft.fsm.tables.kept import KeptRow, readable, stored_codec
 from tests.fsm.codecs.edited_types import edited_type
 
 
+@cache
 def exchanges(seed):
-    """Yield (the writer's codec, the reader's codec, some written values), in both directions."""
-    random = Random(seed)
+    """Return (the writer's codec, the reader's codec, some written values), in both directions."""
+    random, found = Random(seed), []
     for _ in range(12):
         pair = edited_type(random)
         try:
@@ -32,7 +34,8 @@ def exchanges(seed):
         for side in (0, 1):
             merge(describe(schemas[side]), describe(schemas[1 - side]), "row")
             writer, reader = (stored_codec(schemas[one], is_key=False) for one in (side, 1 - side))
-            yield writer, reader, [pair[side].make(random) for _ in range(6)]
+            found.append((writer, reader, [pair[side].make(random) for _ in range(6)]))
+    return found
 
 
 def agrees(seen, written):
