@@ -27,12 +27,12 @@ except ImportError:  # This file also runs with the code of earlier releases.
 class Writes:
     """Writes one key after another in a background thread, and records which writes were acknowledged, and when."""
 
-    def __init__(self, cluster: Any, name: str, timeout: float = 20.0) -> None:
+    def __init__(self, cluster: Any, name: str, timeout: float = 20.0, pause_s: float = 0.002) -> None:
         self.acknowledged: list[str] = []
         self.times: list[float] = []
         self.took_s: list[float] = []
         self.errors: list[str] = []
-        self._cluster, self._name, self._timeout = cluster, name, timeout
+        self._cluster, self._name, self._timeout, self._pause_s = cluster, name, timeout, pause_s
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -51,7 +51,7 @@ class Writes:
             self.acknowledged.append(key)
             self.times.append(time.monotonic())
             self.took_s.append(self.times[-1] - began_s)
-            self._stop.wait(0.002)
+            self._stop.wait(self._pause_s)
 
     def end(self) -> dict[str, Any]:
         self._stop.set()

@@ -58,7 +58,7 @@ def test_six_workers_of_a_site_migrate_its_database_once_though_one_is_killed_in
 
 @pytest.mark.parametrize("how", ASKED_EVERY_S)
 def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tmp_path: Path, how: How) -> None:
-    here = Updated(tmp_path, how)
+    here = Updated(tmp_path, how, pause_s=0.05)
     try:
         here.begin()
         here.update()

@@ -37,11 +37,14 @@ ASKED_EVERY_S: Final[dict[How, float]] = {"tauraft.service": 0.0, "kubernetes.ya
 
 
 class Updated:
-    """Three nodes and their clients. ``how`` names the file in ``examples/deploy`` that has the nodes' command."""
+    """Three nodes and their clients. ``how`` names the file in ``examples/deploy`` that has the nodes' command.
 
-    def __init__(self, directory: Path, how: How) -> None:
+    Each client pauses for ``pause_s`` between two writes.
+    """
+
+    def __init__(self, directory: Path, how: How, pause_s: float = 0.002) -> None:
         self.hosts = Hosts(directory, NODES + 1)
-        self._how = how
+        self._how, self._pause_s = how, pause_s
         self._command = dict(started())[how]
         self._nodes: dict[Host, Worker] = {}
         self._clients: list[Worker] = []
@@ -100,7 +103,8 @@ class Updated:
                 host.node("/raft/app", "Client", data_dir=str(host.directory / "node")) for host in self._nodes
             ]
         for number, client in enumerate(self._clients):
-            client.ask(f"kept.update(writes=Writes(cluster, 'client{number}', {TIMEOUT_S}), session=cluster.session)")
+            writes = f"Writes(cluster, 'client{number}', {TIMEOUT_S}, {self._pause_s})"
+            client.ask(f"kept.update(writes={writes}, session=cluster.session)")
 
     def check(self) -> str:
         """Stop the writes, check that none failed or was lost, and return a summary."""
