@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
+from functools import cache
 from linecache import getline
 from types import CodeType, FrameType
 from typing import Any
@@ -191,6 +192,20 @@ OURS = (
 )
 
 
+@cache
+def is_our_file(path: str) -> bool:
+    return any(part in path for part in OURS)
+
+
+def is_ours(code: CodeType) -> bool:
+    return is_our_file(code.co_filename) and code.co_name != "run_callback_in_thread"
+
+
+@cache
+def may_be_interrupted(path: str, line: int) -> bool:
+    return not getline(path, line).lstrip().startswith(("with ", "try:"))
+
+
 def is_in_finalizer(frame: FrameType | None) -> bool:
     """Return whether a ``__del__`` is on the stack between ``frame`` and the test."""
     while frame is not None and frame.f_globals is not globals():
@@ -212,25 +227,18 @@ class Interrupter:
         self.left = step
         self._error = error
         self.where = ""
-        self._is_ours: dict[CodeType, bool] = {}
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
-        code = frame.f_code
-        is_ours = self._is_ours.get(code)
-        if is_ours is None:
-            is_ours = self._is_ours[code] = any(part in code.co_filename for part in OURS)
-        if not is_ours or code.co_name == "run_callback_in_thread" or is_in_finalizer(frame):
-            return None
-        if (
-            event == "line"
-            and self.left
-            and not getline(code.co_filename, frame.f_lineno).lstrip().startswith(("with ", "try:"))
-        ):
+        """Decide whether to trace the lines of a frame that begins or resumes."""
+        return self._on_event if is_ours(frame.f_code) and not is_in_finalizer(frame) else None
+
+    def _on_event(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if event == "line" and self.left and may_be_interrupted(frame.f_code.co_filename, frame.f_lineno):
             self.left -= 1
             if not self.left:
-                self.where = f"{code.co_filename}:{frame.f_lineno}"
+                self.where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
                 raise self._error
-        return self
+        return self._on_event
 
 
 class TimeLimitExceeded(Exception):
