@@ -25,9 +25,9 @@ class Nodes:
 
     def make(self, name: str, namespace: str = NAMESPACE, **options: Any) -> tauraft.Cluster:
         """Create a member without starting it. Members with the same ``name`` use the same data directory."""
-        cluster = tauraft.Cluster(
-            namespace, data_dir=self.directory / name, **{"preset": "local", "label": name, **options}
-        )
+        # On a busy machine, a first SQL query can take longer than the default timeout, because it starts a process.
+        defaults = {"preset": "local", "label": name, "timeout": 60}
+        cluster = tauraft.Cluster(namespace, data_dir=self.directory / name, **defaults | options)
         self._opened.append(cluster)
         return cluster
 

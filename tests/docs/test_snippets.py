@@ -42,9 +42,11 @@ RUN = [ROOT / "README.md", *(page for page in PAGES if DOCS in page.parents and 
 
 
 @pytest.fixture
-def cluster() -> Iterator[tauraft.Cluster]:
-    with tauraft.Cluster("/raft/pages", storage="memory", label="pages") as cluster:
-        cluster.sql("SELECT 1")  # with storage in memory, history is recorded only from the first query on
+def cluster(page: Path) -> Iterator[tauraft.Cluster]:
+    with tauraft.Cluster("/raft/pages", storage="memory", label="pages", timeout=60) as cluster:
+        # With storage in memory, history is recorded only from the first query on. That query starts a process.
+        if snippets(page, "sql") or any(re.search(r"\.(sql|as_of)\b", one.text) for one in snippets(page, "python")):
+            cluster.sql("SELECT 1")
         yield cluster
 
 
