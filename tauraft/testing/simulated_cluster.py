@@ -77,8 +77,13 @@ class SimulatedCluster:
         self._engine = SteppedEngine(passes_in_calls=True, entropy=self._random.randbytes)
         self._engine.start()
         self._engine.do(self._begin)
-        self._engine.do(lambda: self._world.wait_for_leader(TIMEOUT_S), passes=True)
+        self._engine.do(lambda: self._world.wait_until(self._is_serving, TIMEOUT_S), passes=True)
         return self
+
+    def _is_serving(self) -> bool:
+        """Return whether the plugins' schemas are stored. An earlier ``upgrade`` would be checked against nothing."""
+        replica = None if (leader := self._world.leader) is None else leader.replica
+        return replica is not None and replica.maintenance.upkeep.is_settled
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

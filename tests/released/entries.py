@@ -483,7 +483,7 @@ class Story:
             skips_timers |= not machine.state.timers.is_any_due(
                 max(self.now_ns, machine.state.now_ns), max(self.wall_ns, machine.state.wall_ns)
             )
-            receipts = machine.receipts.to_log(0)
+            receipts = machine.receipts.to_log()
             return self.append(Batch(self.now_ns, self.wall_ns, proposer, packed, receipts, skips_timers))
         stopped_ns = self.stopped_ns if self.stopped_ns > machine.system.stopped_ns else 0
         batch = Batch(self.now_ns, self.wall_ns, proposer, packed, stopped_ns=stopped_ns, more_timers=self.more_timers)

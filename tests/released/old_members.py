@@ -44,7 +44,7 @@ class OldProposer(Proposer):
 
     def _batch_of(self, items, now_ns, wall_ns):
         batch, state = super()._batch_of(items, now_ns, wall_ns), self._machine.state
-        if state.level >= LOWEST_LEVEL or not (receipts := self._machine.receipts.to_log(0)):
+        if state.level >= LOWEST_LEVEL or not (receipts := self._machine.receipts.to_log()):
             return batch
         is_due = state.timers.is_any_due(max(now_ns, state.now_ns), max(wall_ns, state.wall_ns))
         is_certain = self._raft.last_index == self._machine.applied_index  # an entry in flight may set a timer

@@ -152,6 +152,22 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
         members[0].ask(f"{LEVEL_8}.lose_the_parcels(cluster)")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("down", [0, pytest.param(1, marks=pytest.mark.soak), pytest.param(2, marks=pytest.mark.soak)])
+def test_two_members_of_level_7_serve_all_data_while_the_third_stays_down(processes: Processes, down: int) -> None:
+    """The last member was killed before the last write, and the other two after it."""
+    release = "762457d"
+    unpack(release, processes.directory)
+    install_plugins(processes, release)
+    members = [begin(processes, number) for number in range(3) if number != down]
+    for member in members:
+        member.answer(120)
+        assert member.ask(what_is_missing(release)) == []
+        assert member.ask("cluster.status().level") == NEWEST
+    (late := begin(processes, down)).answer(120)
+    assert late.ask(what_is_missing(release)) == []
+
+
 @pytest.mark.alone
 @pytest.mark.parametrize("release", [*(in_its_tier(one, pytest.mark.slow) for one in RELEASES[1:])])
 def test_every_member_shows_each_change_that_a_release_has_recorded(

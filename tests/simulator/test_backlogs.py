@@ -49,6 +49,11 @@ def make_plugin(name: str) -> Any:
                 start(context, Bells, number, SECOND_NS + number * MILLISECOND_NS // 4, clock, False)
 
         @applies
+        def set_now(self, context: Context, first: int, count: int) -> None:
+            for number in range(first, first + count):
+                start(context, Bells, number, 1, "cluster", False)
+
+        @applies
         def set_for_later(self, context: Context, count: int) -> None:
             for number in range(count):
                 start(context, Bells, -1 - number, gaps.HOUR_S * SECOND_NS, "wall", False)
@@ -143,6 +148,18 @@ def test_only_the_plugin_whose_timers_never_end_is_suspended(clock: str) -> None
         await client.submit(Crowd.set(3 * AT_ONCE, MILLISECOND_NS, clock, True))
         await call_for(client, Bystander, 12)
         assert suspended(world) == {Crowd.fsm_name}
+
+    play(story)
+
+
+@pytest.mark.slow
+def test_callers_that_schedule_too_many_timers_do_not_get_the_plugin_suspended() -> None:
+    async def story(world: World, client: SimulatedClient) -> None:
+        world.nodes[0].slow_disk(lambda: SYNC_S)
+        with trio.move_on_after(12):
+            for first in itertools.count(step=12 * AT_ONCE):
+                await client.submit(Crowd.set_now(first, 12 * AT_ONCE))
+        assert not suspended(world)
 
     play(story)
 

@@ -124,10 +124,7 @@ async def _time_left(call: Call, queue: str, tokens: tuple[int, ...]) -> Sequenc
 @route("GET", "/queues/{queue}")
 async def get_queue(call: Call, queue: str) -> Queue:
     """Count a queue's ready, delayed, claimed and dead-lettered items. `oldest_age` is in seconds."""
-    try:
-        stats = await call.query(ReadStats(queue))
-    except InvalidCommand:  # the node relays to a member that runs tauraft 0.11
-        stats = await call.submit(Stats(queue))
+    stats = await call.query(ReadStats(queue))
     return Queue(stats.ready, stats.delayed, stats.claimed, stats.dead, stats.oldest_age)
 
 

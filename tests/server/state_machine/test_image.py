@@ -86,7 +86,7 @@ def test_a_used_replica_that_loads_a_snapshot_continues_like_its_source(discards
     generation = used.machine.generation
     load(used, source)
     assert used.machine.generation != generation
-    assert used.machine.receipts.to_log(0) == []
+    assert used.machine.receipts.to_log() == []
     assert used.machine.sessions.presences("peer") == {}
     assert used.machine.sessions.of_place("peer", "host") == 0
     source.now_ns = used.now_ns
