@@ -109,17 +109,14 @@ def test_each_combination_of_markers_is_run_once_and_in_its_own_tier(tree: Path)
         assert runs == ([0, 0, 1] if "soak" in markers else [0, 1, 0] if "slow" in markers else [1, 1, 0]), markers
 
 
-@pytest.mark.parametrize(
-    ("marker", "program"), [("libp2p", ".venv/libp2p/bin/pytest"), ("uwsgi", "WORK/other/bin/pytest")]
-)
-def test_the_tests_that_need_another_environment_are_run_there_in_their_own_tier(
-    tree: Path, marker: str, program: str
-) -> None:
-    for command in (".ci/run", "make soak"):
-        runs = [line for line in run(tree, *command.split())[1] if line.startswith(program)]
+@pytest.mark.parametrize("command", [".ci/run", "make soak"])
+def test_the_tests_that_need_another_environment_are_run_there_in_their_own_tier(tree: Path, command: str) -> None:
+    commands = run(tree, *command.split())[1]
+    for marker, program in ("libp2p", ".venv/libp2p/bin/pytest"), ("uwsgi", "WORK/other/bin/pytest"):
         for is_soak in (False, True):
             values = defaultdict(bool, {marker: True, "soak": is_soak})
-            assert sum(is_selected(line, values) for line in runs) == (is_soak == ("soak" in command))
+            count = sum(is_selected(line, values) for line in commands if line.startswith(program))
+            assert count == (is_soak == ("soak" in command))
 
 
 def test_a_soak_test_that_needs_libpython_is_run_only_on_the_other_python(tree: Path) -> None:
@@ -185,7 +182,10 @@ def test_each_run_of_pytest_leaves_its_own_report_even_after_a_failure(tree: Pat
     code, commands = run(tree, *script.split(), failing=failing)
     assert (code == 0) == (failing == "no command")
     runs = [command for command in commands if re.search("bin/pytest |tools.suites ", command)]
-    assert len(list(tree.glob("build/test-reports/**/*.xml"))) == len(runs) > 0
+    reports = [report.name for report in tree.glob("build/test-reports/**/*.xml")]
+    if failing == "quick.xml":  # this ends the script, which stops the untimed tests at any point
+        runs, reports = ([one for one in found if "untimed.xml" not in one] for found in (runs, reports))
+    assert len(reports) == len(runs) > 0
 
 
 def test_the_guards_trust_only_the_reports_of_their_own_run_and_environment(tree: Path) -> None:
