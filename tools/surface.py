@@ -211,7 +211,7 @@ def _parameters(value: Any, *, is_bound: bool = False) -> str:
     """Format a signature like ``(name, /, *, ttl=...)``, without types, default values or optional private names."""
     try:
         signature = inspect.signature(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return "(*args, **kwargs)"
     parameters = list(signature.parameters.values())[is_bound:]
     return str(

@@ -102,7 +102,7 @@ class _Connection:
             while True:
                 try:
                     return await asyncio.wait_for(self.put(key, value), ATTEMPT_S)
-                except (TimeoutError, aetcd.ClientError):
+                except TimeoutError, aetcd.ClientError:
                     await self.client.close()
                     self._ports.append(self._ports.pop(0))
                     self.client = _client(self._ports[0], TIMEOUT_S)

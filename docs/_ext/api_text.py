@@ -53,7 +53,7 @@ def _signature(
         return "", ""
     try:
         signature = inspect.signature(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     shown = [
         one.replace(

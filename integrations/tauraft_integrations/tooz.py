@@ -98,7 +98,7 @@ class TauraftLock(locking.Lock):
             raise tooz.NotImplemented("shared locks are not available, because the coordinator's URL has breakable=1")
         try:
             self._holds.append(_acquire(lock, timeout if blocking else 0))
-        except (tauraft.WaitTimeout, tauraft.UpgradeRefused):
+        except tauraft.WaitTimeout, tauraft.UpgradeRefused:
             return False
         return True
 
@@ -106,7 +106,7 @@ class TauraftLock(locking.Lock):
     def release(self) -> bool:
         try:
             self._holds.pop().release()
-        except (IndexError, tauraft.NotHolder):
+        except IndexError, tauraft.NotHolder:
             return False
         return True
 
@@ -126,7 +126,7 @@ class TauraftLock(locking.Lock):
     def is_still_owner(self) -> bool:
         try:
             self._holds[-1].verify()
-        except (IndexError, tauraft.LockLost):
+        except IndexError, tauraft.LockLost:
             return False
         return True
 
@@ -213,7 +213,7 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
     def leave_group(self, group_id: bytes) -> None:
         try:
             self._memberships.pop(group_id).leave()
-        except (KeyError, tauraft.NotHolder):
+        except KeyError, tauraft.NotHolder:
             raise coordination.MemberNotJoined(group_id, self._member_id) from None
         finally:
             self._joined_groups.discard(group_id)
@@ -239,7 +239,7 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
     def update_capabilities(self, group_id: bytes, capabilities: object) -> None:
         try:
             self._memberships[group_id].update(utils.dumps(capabilities))
-        except (KeyError, tauraft.NotHolder):
+        except KeyError, tauraft.NotHolder:
             raise coordination.MemberNotJoined(group_id, self._member_id) from None
 
     # ---- leaders ----
@@ -269,7 +269,7 @@ class TauraftDriver(coordination.CoordinationDriverCachedRunWatchers, coordinati
     def stand_down_group_leader(self, group_id: bytes) -> bool:
         try:
             self._terms.pop(group_id).resign()
-        except (KeyError, tauraft.NotHolder):
+        except KeyError, tauraft.NotHolder:
             return False
         return True
 

@@ -85,7 +85,7 @@ def services(name: str, resolver: Resolver | None = None) -> Sequence[tuple[str,
         resolver = resolver or dns.resolver.Resolver()
         resolver.timeout = SERVER_S
         found = resolver.resolve(name, "SRV", search=True, lifetime=ANSWER_S)
-    except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+    except dns.resolver.NXDOMAIN, dns.resolver.NoAnswer:
         return []
     except dns.exception.Timeout as error:
         raise NoAnswer(f"no name server answered within {ANSWER_S:g} s") from error

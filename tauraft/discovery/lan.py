@@ -110,7 +110,7 @@ class Topic:
         nonce, rest = sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:]
         try:
             peer_id, *addresses = self._cipher.decrypt(nonce, rest, name.encode()).decode().split("\n")
-        except (InvalidTag, UnicodeDecodeError):
+        except InvalidTag, UnicodeDecodeError:
             return None
         return Found(peer_id, tuple(filter(is_address, addresses)))
 

@@ -57,7 +57,7 @@ def _comes_from_outside(error: BaseException) -> bool:
         assert asyncio is not None
         try:
             return bool(asyncio.current_task().cancelling())
-        except (RuntimeError, AttributeError):  # no task is running
+        except RuntimeError, AttributeError:  # no task is running
             return False
     is_in_trio = trio is not None and is_in_trio_task()
     if trio is not None and isinstance(error, trio.Cancelled):

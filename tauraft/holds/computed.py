@@ -101,7 +101,7 @@ def _selected(wanted: Signature, call: BoundArguments) -> _Arguments:
 def _signature(function: Callable[..., object]) -> Signature | None:
     try:
         return inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None  # some C functions have no signature
 
 

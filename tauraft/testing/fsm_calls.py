@@ -138,7 +138,7 @@ def _has_side_effect(called: Any) -> bool:
 def _writes_to(stream: TextIO, file: io.FileIO) -> bool:
     try:
         return stream.fileno() == file.fileno()
-    except (AttributeError, ValueError):  # the stream has no descriptor, or one of the two is closed
+    except AttributeError, ValueError:  # the stream has no descriptor, or one of the two is closed
         return False
 
 

@@ -270,7 +270,7 @@ def meant_peer_id(text: str) -> str:
             cid = number.to_bytes((number.bit_length() + 7) // 8)
         else:
             return text
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return text
     multihash = cid.removeprefix(_CID_PREFIX)  # a multihash is a code, a length, and that many bytes
     is_peer_id = cid.startswith(_CID_PREFIX) and len(multihash) > 2 and multihash[1] == len(multihash) - 2

@@ -39,7 +39,7 @@ def raise_in_thread(ident: int, kind: type[BaseException], is_safe: Callable[[li
         import ctypes
 
         send = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     if not sys._is_gil_enabled():
         return False

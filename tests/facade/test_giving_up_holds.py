@@ -63,7 +63,7 @@ def rig():
 def passes(hold):
     try:
         hold.check()
-    except (errors.LockLost, errors.StaleClaim):
+    except errors.LockLost, errors.StaleClaim:
         return False
     return True
 

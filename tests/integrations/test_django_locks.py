@@ -68,7 +68,7 @@ class Site:
                 client.request("GET", f"/?{query}")
                 response = client.getresponse()
                 body = response.read().decode()
-        except (ConnectionError, http.client.HTTPException):
+        except ConnectionError, http.client.HTTPException:
             return "no answer"
         if response.status == 200:
             return int(body)

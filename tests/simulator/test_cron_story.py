@@ -136,7 +136,7 @@ class Story:
         while not client.is_lost:
             try:
                 await client.submit(Finish(assigned.token), 5.0)
-            except (Refused, SessionLost):
+            except Refused, SessionLost:
                 return
             except TauraftError:
                 continue

@@ -334,7 +334,7 @@ async def far_away(port: int, one_way_s: float) -> AsyncIterator[int]:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(carry, here, there)
                         nursery.start_soon(carry, there, here)
-                except* (trio.BrokenResourceError, trio.ClosedResourceError):
+                except* trio.BrokenResourceError, trio.ClosedResourceError:
                     pass
 
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")

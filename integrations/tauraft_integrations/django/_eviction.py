@@ -118,7 +118,7 @@ def _evict_in_turn(cluster: AnyCluster) -> None:
     try:
         with cluster.lock("django/cache/eviction", reason="evicting cache entries").acquire(timeout=0):
             _evict(cluster, 0)
-    except (tauraft.WaitTimeout, tauraft.Shutdown):
+    except tauraft.WaitTimeout, tauraft.Shutdown:
         pass
     except tauraft.TauraftError as error:
         logger.warning("the cache could not evict entries: %s", error)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-from tauraft.errors import InvalidCommand, Refused, StaleClaim, TauraftError, WaitTimeout
+from tauraft.errors import Refused, StaleClaim, TauraftError, WaitTimeout
 from tauraft.http import Call, Int32, route
 from tauraft_primitives.queues.messages import (
     Ack,
@@ -26,7 +26,6 @@ from tauraft_primitives.queues.messages import (
     Purge,
     ReadStats,
     Redrive,
-    Stats,
     Swept,
     TakeItems,
     TimeLeft,

@@ -153,7 +153,7 @@ class FailureLog:
         if self._timer is None or self._timer.state.is_set:  # no thread may have been available for its callback
             try:
                 timer = self._clock.tenure(ttl=BRIEF_EVERY_S, started=now, renewal=None)
-            except (errors.SessionLost, errors.Shutdown):
+            except errors.SessionLost, errors.Shutdown:
                 return False
             self._timer = timer
             timer.state.add_callback(self.summarize)

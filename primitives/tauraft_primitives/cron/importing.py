@@ -183,7 +183,7 @@ def _check_module(name: str, line: int) -> tuple[str, str | None, str] | None:
     try:
         path = os.path.abspath(main.__file__ or "")
         tree = ast.parse(Path(path).read_bytes())
-    except (AttributeError, OSError, SyntaxError, ValueError):
+    except AttributeError, OSError, SyntaxError, ValueError:
         why = "the main program has no source file. Move the function to a module"
         if getattr(sys, "frozen", False):
             why = "a frozen program has no Python interpreter to start. Remove that option"

@@ -170,7 +170,7 @@ def _interval(text: str) -> int:
         if text[-1] not in ascii_letters or not text[len("@every")].isspace():
             raise ValueError("expected a space after @every and a unit after the number")
         interval = round(parse_seconds(text[len("@every") :]) * SECOND_US)
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         if re.search(r"[\d ](mo|month|y|yr|year)s?$", text, re.IGNORECASE) or re.search(r"[\d ]M(?![A-Za-z])", text):
             raise _invalid(
                 "every",
@@ -204,7 +204,7 @@ def _seconds_advice(line: str) -> str:
         return ""
     try:
         _parse(moved)
-    except (Unreadable, InvalidSpec):
+    except Unreadable, InvalidSpec:
         return ""
     return f"; the seconds come first, so if the last field means seconds, as in croniter, write {moved!r}"
 

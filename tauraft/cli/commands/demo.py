@@ -274,7 +274,7 @@ class Demo:
                         self.record.unknown_increments += 1
                         raise
                     self.record.increments += 1
-            except (tauraft.Unavailable, tauraft.WaitTimeout, tauraft.LockLost):
+            except tauraft.Unavailable, tauraft.WaitTimeout, tauraft.LockLost:
                 continue
 
     def _judge(self, client: Any) -> Verdict:

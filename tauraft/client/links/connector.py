@@ -152,7 +152,7 @@ class StreamLink:
     def _give(self, send: Callable[[bytes], object], message: ToReplica) -> None:
         try:
             send(encode(message))
-        except (StreamClosed, StreamOverloaded, ValueError):
+        except StreamClosed, StreamOverloaded, ValueError:
             self._scope.cancel()
 
     def close(self) -> None:

@@ -94,7 +94,7 @@ class AddressHost:
                 return await self._transport.connect(self._namespace, peer_id=leader.peer_id, addresses=addresses)
             except StillConnecting:
                 raise  # Only the caller knows whether it can afford to wait.
-            except (PeerUnreachable, WrongKey):
+            except PeerUnreachable, WrongKey:
                 pass  # The leader may have died. Any other replica will know the next one.
         learned = [address for addresses in members.values() for address in addresses]
         known = list(dict.fromkeys([*self._addresses, *learned]))

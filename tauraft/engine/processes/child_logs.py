@@ -61,7 +61,7 @@ def _sentry_sees_records() -> bool:
     try:
         client = sys.modules["sentry_sdk"].get_client()
         return bool(client.transport and client.get_integration("logging"))
-    except (KeyError, AttributeError):  # Sentry is not in use, or is older than 2.0
+    except KeyError, AttributeError:  # Sentry is not in use, or is older than 2.0
         return False
 
 
@@ -101,7 +101,7 @@ class Forwarder(logging.Handler):
 def _as_json(value: object) -> object:
     try:
         return json.loads(json.dumps(value, default=str))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return repr(value)
 
 

@@ -254,7 +254,7 @@ def prctl() -> Callable[[int, int], object]:
         import ctypes
 
         call = ctypes.CDLL(None).prctl
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return lambda option, value: None
     call.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
     return lambda option, value: call(option, value, 0, 0, 0)

@@ -118,6 +118,6 @@ def _read_limits(encoded: str) -> Limits | None:
         match json.loads(urlsafe_b64decode(encoded + "==")):
             case [bool(read_only), str(namespace), list(prefixes)] if all(type(one) is str and one for one in prefixes):
                 return Limits(read_only, namespace, tuple(prefixes))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return None

@@ -38,7 +38,7 @@ def batch_decoder(schema: Schema, *, freezes: bool = False) -> Callable[[Sequenc
         if unpack is not None:
             try:
                 return unpack(list(map(msgpack.unpackb, encoded)))
-            except (ValueError, TypeError, msgpack.UnpackException):
+            except ValueError, TypeError, msgpack.UnpackException:
                 pass
         return [decode(data) for data in encoded]
 

@@ -253,7 +253,7 @@ def has_no_output(function: Any, tables: Collection[str]) -> bool:
         # The enclosing block allows a method's indentation, which ``dedent`` cannot remove around multi-line strings.
         source = inspect.getsource(function)
         tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except (OSError, TypeError, SyntaxError, TokenError):
+    except OSError, TypeError, SyntaxError, TokenError:
         return False
     is_found = False  # the function may be a lambda, or its file may have changed since the import
     for node in ast.walk(tree):

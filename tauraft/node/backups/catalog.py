@@ -89,7 +89,7 @@ class Sign:
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
             defaults |= {"term": 0, "index": 0, "may_return": False, "backup": "", "place": "", "is_leaderless": False}
             values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             return cls()
         if {name: type(value) for name, value in values.items()} != _SIGN_FIELDS:
             return cls()

@@ -87,5 +87,5 @@ def _place(data_dir: str) -> str:
 def _read(path: str) -> str:
     try:
         return Path(path).read_text(errors="replace")
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return ""

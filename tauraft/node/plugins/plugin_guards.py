@@ -50,7 +50,7 @@ class PluginFailures:
         """Log and count any exception from the ``with`` block, and suppress it. Only a cancellation propagates."""
         try:
             yield
-        except (trio.Cancelled, GeneratorExit):
+        except trio.Cancelled, GeneratorExit:
             raise
         except BaseException as error:
             # A cancellation inside an exception group is raised again at the next checkpoint.
@@ -161,7 +161,7 @@ class GuardedLogStore:
     def _call(self, attribute: str, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         try:
             return function(*arguments, **keywords)
-        except (StorageError, TauraftError):
+        except StorageError, TauraftError:
             raise
         except BaseException as error:
             raise LogStoreFailed(

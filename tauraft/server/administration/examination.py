@@ -128,7 +128,7 @@ class Examination:
                 else:  # the member was restored or recovered, so its facts describe another cluster
                     told["error"] = f"it now belongs to another cluster with the same name, {answer['cluster_id']}"
                     told["is_elsewhere"] = True
-        except (trio.TooSlowError, TimeoutError):
+        except trio.TooSlowError, TimeoutError:
             told["error"] = f"no answer within {TIMEOUT_S:g} s"
             await self._until_missed(member)
         except TransportError as error:

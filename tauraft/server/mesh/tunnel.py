@@ -118,7 +118,7 @@ def ip_and_port(address: Any) -> tuple[str, int] | None:
     """Return a stream's remote (IP address, port), or None if it has none, as may happen with a relayed stream."""
     try:
         return str(ip_address(address[0])), int(address[1])
-    except (TypeError, ValueError, IndexError):
+    except TypeError, ValueError, IndexError:
         return None
 
 

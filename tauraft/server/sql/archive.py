@@ -118,7 +118,7 @@ class Archive:
                     return
                 file.sync_data()
                 first_and_last(file.read, file.size())  # raises unless it is a Parquet file
-        except (OSError, SnapshotCorrupt):
+        except OSError, SnapshotCorrupt:
             with suppress(OSError):
                 self._files.unlink(incoming)  # the log or a backup may need the last free space
             raise

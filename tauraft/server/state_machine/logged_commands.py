@@ -47,5 +47,5 @@ def read_command(runner: Runner, payload: bytes, depth: int = 0) -> Message[Any]
 def _is_of_active_plugin(runner: Runner, payload: bytes) -> bool:
     try:
         return runner.why_inactive(payload) is None
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return False  # not a message

@@ -146,7 +146,7 @@ async def _receive_handshake(connection: Connection, state: NoiseConnection) -> 
         raise BadHandshake("the peer closed the connection during the Noise handshake")
     try:
         return bytes(state.read_message(message))
-    except (InvalidTag, NoiseValueError, ValueError):
+    except InvalidTag, NoiseValueError, ValueError:
         raise BadHandshake("the peer sent an invalid Noise handshake message") from None
 
 

@@ -57,7 +57,7 @@ def verify_payload(payload: bytes, static_key: bytes) -> tuple[str, tuple[str, .
         raise OtherKeyType("the peer's identity is not an Ed25519 key")
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, _SIGNED_PREFIX + static_key)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise BadHandshake("the signature in the peer's handshake does not match its identity") from None
     extensions = b"".join(value for number, value in fields if number == _EXTENSIONS)
     muxers = (value.decode(errors="replace") for number, value in _fields(extensions) if number == _STREAM_MUXERS)

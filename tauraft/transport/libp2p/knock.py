@@ -55,7 +55,7 @@ async def knock(stream: GuardedStream, ring: KeyRing, priority: Priority) -> boo
     size = int.from_bytes(await stream.read_exactly(2), "big")
     try:
         confirmation, _ = initiator.confirm(await stream.read_exactly(size))
-    except (WrongKey, BrokenRecord):
+    except WrongKey, BrokenRecord:
         confirmation = b""  # the later key agreement reports the problem to both sides
     await stream.write(confirmation.ljust(_CONFIRMATION_BYTES, b"\0"))
     return bool(confirmation)

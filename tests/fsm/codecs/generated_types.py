@@ -341,7 +341,7 @@ def shows(cell, value, *, is_json=False):
         return type(cell) is dict and list(cell) == ["type", "value"] and shows(cell["value"], value, is_json=True)
     try:  # a type without a counterpart in SQL is JSON
         return shows(json.loads(cell), value, is_json=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 
@@ -371,7 +371,7 @@ def _shows_directly(cell, value, is_json):
     if is_json and type(cell) is str and type(value) in _FROM_JSON:
         try:
             return canonical(_FROM_JSON[type(value)](cell)) == canonical(value)
-        except (ArithmeticError, TypeError, ValueError):
+        except ArithmeticError, TypeError, ValueError:
             return False
     if type(value) is Decimal and not is_json:  # DECIMAL(38,18) rounds, and is NULL where the value does not fit
         if abs(Fraction(value)) >= 10**20:

@@ -150,7 +150,7 @@ class DetachedCaller:
                         return await request(Delegate(self._random.choice(gateways), "web", Rank.CLIENT))
                 except errors.SessionLost:
                     raise
-                except (errors.Unavailable, errors.Shutdown):
+                except errors.Unavailable, errors.Shutdown:
                     pass
                 await trio.sleep(0.2)
         raise errors.Unavailable("the run is over", outcome="unknown")

@@ -75,7 +75,7 @@ def decode_map(data: bytes) -> Body:
     _check_structure(data)
     try:
         decoded = cbor2.loads(data)
-    except (cbor2.CBORDecodeError, ValueError):
+    except cbor2.CBORDecodeError, ValueError:
         raise InvalidCommand("the request is not valid CBOR") from None
     if not isinstance(decoded, dict | None):
         raise InvalidCommand(f"expected a CBOR map, got {type(decoded).__name__}")

@@ -99,7 +99,7 @@ class RelayedLink:
                     (stream.send_later if len(self._unsent) > 1 else stream.send)(self._unsent[0])
                 except StreamOverloaded:
                     await trio.sleep(FULL_STREAM_PAUSE_S)
-                except (StreamClosed, ValueError):
+                except StreamClosed, ValueError:
                     self.close()
                     return
                 else:

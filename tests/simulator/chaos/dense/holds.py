@@ -33,7 +33,7 @@ class Checkable(Protocol):
 def passes(hold: Checkable) -> bool:
     try:
         hold.check()
-    except (errors.LockLost, errors.StaleClaim, errors.Shutdown):
+    except errors.LockLost, errors.StaleClaim, errors.Shutdown:
         return False
     return True
 

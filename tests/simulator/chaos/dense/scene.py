@@ -150,7 +150,7 @@ def tolerating_faults() -> Iterator[None]:
     """Suppress tauraft's errors, except for those which say that the call itself was wrong."""
     try:
         yield
-    except (errors.InvalidArgument, errors.InvalidCommand):
+    except errors.InvalidArgument, errors.InvalidCommand:
         raise
     except errors.TauraftError:
         pass

@@ -108,7 +108,7 @@ class AwkwardCommands:
                     then, otherwise = [(encode_message(self.related(message)),) for _ in range(2)]
                     message = dataclasses.replace(message, then=then, otherwise=otherwise)
                 encode_message(message)
-            except (TauraftError, TypeError, ValueError):
+            except TauraftError, TypeError, ValueError:
                 continue  # the message's class rejects these values, so no client could send them
             return message
         raise AssertionError(f"no valid {kind.fsm}/{kind.tag} was drawn; add values for its fields to _samples")
