@@ -1,4 +1,4 @@
-"""Warns when the cluster runs an older version of a plugin than the program expects.
+"""Warns when the cluster runs an older version of a plugin than the program expects, and refuses too low a level.
 
 A program expects the newest version that its node has loaded, and the version through whose class it creates a message.
 An older version accepts every message that it shares with that one, so no error would show the difference. The replica
@@ -12,10 +12,11 @@ from contextlib import suppress
 from typing import Any, Final
 
 from tauraft.client.session import Session
-from tauraft.errors import TauraftError
+from tauraft.errors import Refused, TauraftError
 from tauraft.fsm.codecs.caller_types import Types
 from tauraft.fsm.methods import named_versions
 from tauraft.fsm.packing import unpack_bytes
+from tauraft.limits import LOWEST_LEVEL, UPGRADE_STEP
 from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
 from tauraft.util.logs import get_logger
 
@@ -28,6 +29,18 @@ _log: Final = get_logger("tauraft.plugins")
 
 def standing_of(answer: Sequence[Any]) -> VersionStanding:
     return VersionStanding(*answer[: len(VersionStanding._fields)])  # A later release may add fields.
+
+
+def refuse_low_level(namespace: str, standing: VersionStanding | None) -> None:
+    """Raise ``Refused`` if a member of an earlier release serves at a level that this program cannot use (SAFETY 27).
+
+    A member of this release reports no level while that is too low, because it serves nobody then.
+    """
+    if standing is not None and 0 < standing.active < LOWEST_LEVEL:
+        raise Refused(
+            "older-members",
+            f"this program cannot use {namespace}, because its cluster is below level {LOWEST_LEVEL}. {UPGRADE_STEP}",
+        )
 
 
 def is_behind(standing: VersionStanding, expected: int) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from tauraft import config
+from tauraft.facade import version_checks
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.server.replica import replica
 from tauraft.server.replica.maintenance import maintenance
@@ -53,5 +54,6 @@ class OldProposer(Proposer):
 
 def imitate_old_members(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(config._CHECKS, "max_level", lambda where, value: None if value is None else int(value))
+    monkeypatch.setattr(version_checks, "LOWEST_LEVEL", levels.OLDEST)
     monkeypatch.setattr(maintenance, "Upkeep", OldUpkeep)
     monkeypatch.setattr(replica, "Proposer", OldProposer)

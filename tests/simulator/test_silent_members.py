@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from tauraft.config import PRESETS
-from tauraft.errors import TauraftError
+from tauraft.errors import Refused, TauraftError
+from tauraft.facade import version_checks
 from tauraft.limits import LOWEST_LEVEL
 from tauraft.server.administration import report
 from tauraft.server.replica import Timing
@@ -109,6 +110,29 @@ def test_no_client_is_served_beside_a_running_member_that_is_too_old(has_old_lea
         assert await level_at_start(world, first) == levels.NEWEST
 
     run_world(0, story)
+
+
+def test_a_new_cluster_names_a_founder_that_is_too_old():
+    async def story(world):
+        first, _, old = world.nodes
+        old.newest_level = OLD
+        world.start_all()
+        await world.wait_until(lambda: first.replica and old.peer_id in first.replica.availability.gate.reason)
+
+    run_world(0, story)
+
+
+def test_a_program_refuses_to_start_on_an_old_member_that_serves(monkeypatch):
+    monkeypatch.setattr(version_checks, "LOWEST_LEVEL", LOWEST_LEVEL)  # only the members are old
+
+    async def story(world):
+        await run_old_cluster(world)
+        with pytest.RaisesGroup(
+            pytest.RaisesExc(Refused, match="A rolling upgrade works only"), flatten_subgroups=True
+        ):
+            await level_at_start(world, world.nodes[0])
+
+    run_world(0, story, replicas=1)
 
 
 def test_the_stop_for_an_upgrade_of_old_data_expires_no_key():

@@ -217,7 +217,7 @@ class Healing:
         number = kept["number"]
         await self._decide(Keep(number, keep, 0))
         await self._commit(Dissolve(keep, contacts, number), lambda: machine.state.ending is not None)
-        return kept["hold_off_s"], [] if floor.is_certain else [AHEAD_OF_THE_CLOCK]
+        return kept.get("hold_off_s", 0), [] if floor.is_certain else [AHEAD_OF_THE_CLOCK]
 
     def _newest_number(self) -> int:
         newest = self._machine.system.decisions.get(0)

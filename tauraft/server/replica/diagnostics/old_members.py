@@ -1,4 +1,4 @@
-"""Explains why a cluster with the data of an earlier release serves no client yet (SAFETY 27)."""
+"""Explains why a cluster with the data or the members of an earlier release serves no client yet (SAFETY 27)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from tauraft.server.replica.roster import Roster
 def why_level_too_low(roster: Roster, offers: Offers) -> str:
     """Return the reason for closing the gate of a cluster whose level is too low.
 
-    Return "" for a new cluster. It has nothing to serve yet, and its first clients can simply wait in the leader's queue.
+    Return "" for a new cluster without old members. It has nothing to serve yet, and its first clients can simply wait in
+    the leader's queue.
     """
     state = roster.machine.state
-    if not state.fsms:
-        return ""
     reason = f"the cluster has yet to rise from level {state.level} to level {LOWEST_LEVEL}"
-    if old := [roster.name_of(member) for member in offers.members_below(LOWEST_LEVEL) if member != roster.me]:
+    old = [
+        roster.name_of(member)
+        for member in offers.members_below(LOWEST_LEVEL)
+        if member != roster.me and offers.row_of(member) is not None
+    ]
+    if old:
         return f"{reason}, which these members have not announced: {', '.join(old)}. {UPGRADE_STEP}"
-    return reason
+    return reason if state.fsms else ""
