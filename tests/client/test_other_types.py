@@ -233,6 +233,7 @@ def gate(colour: Any) -> Any:
     return Gate
 
 
+@pytest.mark.usefixtures("old_levels")
 def test_a_waiting_command_is_not_misread_after_a_reconnect_to_a_member_with_other_code(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

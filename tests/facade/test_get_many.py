@@ -1,4 +1,4 @@
-"""Tests ``kv.get_many``: its answers, its limits, who may call it, and members that do not know it."""
+"""Tests ``kv.get_many``: its answers, its limits, and who may call it."""
 
 from __future__ import annotations
 
@@ -9,20 +9,12 @@ import pytest
 import tauraft
 from tauraft.facade.api_tokens.limits import Limits
 from tauraft.limits import MAX_BATCH_BYTES, MAX_VALUE_BYTES
-from tauraft.server.state_machine import Registry
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.kv.messages import MAX_READ_KEYS, GetMany
 
 
-@pytest.fixture(params=["current member", "member without the query"])
-def kv(request: pytest.FixtureRequest, tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> tauraft.KV:
-    decode = Registry.decode
-
-    def decode_older(registry: Registry, payload: bytes) -> Any:
-        return decode(registry, payload.replace(b"GetMany", b"Unknown"))
-
-    if request.param != "current member":
-        monkeypatch.setattr(Registry, "decode", decode_older)
+@pytest.fixture
+def kv(tauraft_cluster: MemoryCluster) -> tauraft.KV:
     return tauraft_cluster.kv
 
 

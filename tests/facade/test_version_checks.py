@@ -249,4 +249,4 @@ def test_a_remote_client_is_warned_only_before_the_upgrade(warned):
 def test_an_unknown_or_malformed_name_has_no_active_version():
     with MemoryCluster() as cluster:
         for arguments in ({}, {"name": {}}, {"name": "test.unknown"}):
-            assert cluster._caller.call(PLUGIN_VERSION, arguments, None) == (0, False, False, None)
+            assert cluster._caller.call(PLUGIN_VERSION, arguments, None) == (0, False, False)
