@@ -25,6 +25,7 @@ from tests.docs.outputs import ShownOutput, matches, shown_outputs
 from tests.docs.pages import DOCS, PAGES, ROOT, named, on_each, snippets
 from tests.node import halls
 from tests.polling import wait_until
+from tests.released.old_members import imitate_old_members
 from tools.quick_python import run
 
 NAMESPACE = "/raft/app"
@@ -123,13 +124,15 @@ def a_stopped_node(processes: Processes, command: str) -> list[str]:
 
 def error_of_a_crashed_node(directory: Path) -> str:
     """Commit a log entry whose handler runs out of memory, and return the error of the node's next start."""
-    cluster = halls.node(directory)
-    cluster.start(timeout=TIMEOUT_S)
-    with pytest.raises(TauraftError), closing(cluster):
-        cluster.submit(halls.Build("huge"), timeout=TIMEOUT_S)
-    with pytest.raises(Shutdown) as raised:
-        halls.node(directory).start(timeout=TIMEOUT_S)
-    return str(raised.value)
+    with pytest.MonkeyPatch.context() as patch:
+        imitate_old_members(patch)
+        cluster = halls.node(directory)
+        cluster.start(timeout=TIMEOUT_S)
+        with pytest.raises(TauraftError), closing(cluster):
+            cluster.submit(halls.Build("huge"), timeout=TIMEOUT_S)
+        with pytest.raises(Shutdown) as raised:
+            halls.node(directory).start(timeout=TIMEOUT_S)
+        return str(raised.value)
 
 
 def a_log_entry_that_crashes_the_node(processes: Processes, command: str) -> list[str]:

@@ -9,8 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tauraft import Cluster
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies, session_ended
+from tests.released.old_members import imitate_old_members
 
 NAME = "acme.halls"
 NAMESPACE = "/raft/halls"
@@ -52,12 +55,13 @@ class Halls(FSM, name=NAME):
 
 
 def node(directory: Path | str, level: int = 7) -> Cluster:
-    """Return a sole member. Below level 8, it logs a command before the handler runs."""
+    """Return a sole member. Below level 8, it needs ``old_levels``, and logs a command before the handler runs."""
     options: dict[str, Any] = {"preset": "local", "force_bootstrap": True, "max_level": level}
     return Cluster(NAMESPACE, data_dir=directory, plugins=[Halls], **options)
 
 
 if __name__ == "__main__":
+    imitate_old_members(pytest.MonkeyPatch())
     with node(sys.argv[1], *map(int, sys.argv[2:])) as cluster:
         cluster.submit(Build("small"))
         cluster.submit(Build("huge"))

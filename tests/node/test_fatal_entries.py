@@ -26,6 +26,8 @@ from tests.node import halls
 from tests.node.halls import NAME, NAMESPACE, Build, Built, Halls, node
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.usefixtures("old_levels")
+
 
 def recover(directory: Path, *options: str) -> Result:
     command = ["-n", NAMESPACE, "--data-dir", str(directory), "recover", "--plugin", f"{halls.__name__}:Halls"]

@@ -116,5 +116,5 @@ def test_a_check_is_needless_if_all_running_clusters_give_the_same_result(source
 
 def test_no_option_holds_a_cluster_below_the_lowest_level() -> None:
     assert config.cluster_options("/raft/a", {"max_level": LOWEST_LEVEL}).max_level == LOWEST_LEVEL
-    with pytest.raises(InvalidOption, match="max_level"):
+    with pytest.raises(InvalidOption, match=r"max_level.*Reach that level with 0\.12\.0"):
         config.cluster_options("/raft/a", {"max_level": LOWEST_LEVEL - 1})
