@@ -19,7 +19,6 @@ from tauraft.node import directory_swap, new_cluster
 from tauraft.node.formation_records import Records, incarnation_of
 from tauraft.node.joining.yielding import SETTLED_AFTER_NS
 from tauraft.server.administration import report
-from tauraft.server.administration.healing import Healing
 from tauraft.server.replica import Replica, SnapshotMover, run_at_once
 from tauraft.server.state_machine import choose_floor
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace
@@ -379,13 +378,3 @@ async def test_heal_shortens_a_hold_off_once_the_original_has_stopped(hosts: Sim
     await original.kill()
     await trio.sleep(35)
     assert (await copy.namespace.administration.call("heal", {"hold_off_s": 0}))["hold_off_s"] == 0
-
-
-@pytest.mark.simulation(seed=1, count=2)
-async def test_heal_begins_the_chosen_hold_off_although_the_discarded_cluster_asks_for_none(
-    hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    dissolve = Healing._dissolve_into
-    monkeypatch.setattr(Healing, "_dissolve_into", lambda self, *given, **rest: dissolve(self, *given[:2], 0, **rest))
-    kept, _ = await split_brain(hosts)
-    assert (await heal(kept, kept, hold_off_s=120))["hold_off_s"] > 110

@@ -26,7 +26,7 @@ async def acknowledge_a_returned_item(stage: Stage) -> None:
         assert await client.submit(AckMany("batch", (returned, kept))) == (returned,)
 
 
-@forces("queue item acknowledged in the background", "command held back for an acknowledgement")
+@forces("queue item acknowledged in the background", "command sent behind an acknowledgement")
 async def reuse_an_id_at_once(stage: Stage) -> None:
     async with stage.program() as (_, cluster):
         queue = cluster.queue("reused", background_ack=True)
