@@ -40,6 +40,7 @@ async def bring_old_leader_back(stage: Stage) -> None:
 
 @forces("handover from a slow disk")
 async def slow_down_the_leader(stage: Stage) -> None:
+    await trio.sleep(2)  # while the cluster forms, so many slow writes in a row would cause an ordinary election
     leader = stage.leader
     leader.slow_disk(lambda: 0.2)
     async with stage.client() as client:
