@@ -434,6 +434,8 @@ def stop_service():
 def serve(claim, worker_id):
     fork(lambda: signal.raise_signal(signal.SIGTERM))
     fork(stop_service)
+    while not worker._is_stopping:  # until the main thread has handled the signal, the worker would take another task
+        os.sched_yield()
 
 worker = Worker(types.SimpleNamespace())
 worker.work = lambda *_, **__: fork(lambda: signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
