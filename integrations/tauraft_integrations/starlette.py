@@ -1,4 +1,4 @@
-"""Starlette and FastAPI integration: starts and closes the cluster with the application, and provides it to endpoints.
+"""Starlette and FastAPI integration: starts and closes the cluster with the application, and provides it to routes.
 
     app = FastAPI(lifespan=lifespan("tauraft:///shop"))
 
@@ -11,9 +11,11 @@ Each worker process of a server runs the lifespan after it is forked, so each ha
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, Final, TypeAlias, cast
+from annotationlib import Format
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from datetime import timedelta
+from typing import Any, Final, Literal, TypeAlias, cast
 
 from starlette.requests import HTTPConnection
 
@@ -73,3 +75,87 @@ async def get_cluster(connection: HTTPConnection) -> tauraft.AsyncCluster:
             "and in tests use `with TestClient(app)` so that the lifespan runs"
         )
     return cluster
+
+
+def locked(
+    name: str | Callable[..., str | Awaitable[str]],
+    *,
+    timeout: float | timedelta | None = None,
+    ttl: float | timedelta | None = None,
+    lock_delay: float | timedelta = 0,
+    priority: int = 0,
+    reason: str | None = None,
+    on_loss: Literal["cancel", "signal"] = "cancel",
+) -> Callable[..., Awaitable[tauraft.AsyncHold]]:
+    """Return a FastAPI dependency that holds a lock around a ``def`` or ``async def`` route. Its value is the hold.
+
+        def account_name(id: int) -> str:
+            return f"account/{id}"
+
+        @app.post("/accounts/{id}", dependencies=[Depends(locked(account_name, timeout=10))])
+        def deposit(id: int, session: Annotated[Session, Depends(get_session)]): ...
+
+    ``name`` is the lock's name, or a dependency that returns it. Each parameter of that function needs an annotation.
+    The other options are those of ``cluster.lock``. A request waits for the lock without a thread.
+
+    When the route returns, all of its dependencies with ``yield`` end, whatever their order or ``scope``. The lock is
+    released next, and the response is sent last. A dependency that commits therefore does so under the lock, and its
+    error reaches the caller. A streamed body or a background task has neither the lock nor those dependencies.
+
+    The route must not release the hold, or acquire the same lock again. This needs FastAPI 0.121 or later.
+    """
+    from fastapi import Depends
+
+    async def constant_name() -> object:
+        return name
+
+    if not isinstance(name, str):
+        _check_name_function(name)
+    name_dependency = Depends(constant_name if isinstance(name, str) else name)
+    cluster_dependency = Depends(get_cluster)
+
+    async def hold_lock(
+        connection: HTTPConnection, cluster: tauraft.AsyncCluster = cluster_dependency, key: str = name_dependency
+    ) -> tauraft.AsyncHold:
+        lock = cluster.lock(
+            key, timeout=timeout, ttl=ttl, lock_delay=lock_delay, priority=priority, reason=reason, on_loss=on_loss
+        )
+        before_response, after_response = _exit_stacks(connection)
+        # All dependencies that have begun move to one stack with the lock's block, so that their cancel scopes nest.
+        after_response.push_async_exit(before_response.pop_all())
+        hold = await after_response.enter_async_context(lock)
+        # The earlier dependencies end after that block. A second block keeps the lock until they have committed too.
+        hold.reenter()
+        await before_response.enter_async_context(hold)
+        before_response.push_async_exit(after_response)
+        return hold
+
+    return hold_lock
+
+
+def _check_name_function(function: Callable[..., object]) -> None:
+    """Refuse a parameter that FastAPI would pass as raw text, because "/accounts/1" and "/accounts/01" are one row."""
+    if not callable(function):
+        raise TypeError(f"name must be a str or a function that returns one, got {type(function).__name__}")
+    for parameter in inspect.signature(function, annotation_format=Format.STRING).parameters.values():
+        if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
+            raise TypeError(
+                f"the parameter {parameter.name!r} of the lock's name function has no annotation, so two spellings of "
+                "one value would get different locks; annotate it as in the route, as in `def name(id: int) -> str`, "
+                "or take `request: Request`"
+            )
+
+
+def _exit_stacks(connection: HTTPConnection) -> tuple[AsyncExitStack, AsyncExitStack]:
+    """Return FastAPI's stacks of the dependencies that end before the response is sent, and of those that end after it.
+
+    FastAPI has no public way to end the latter early. A session's dependency is one of them by default, so its commit
+    would fail after the caller has got status 200 (SAFETY 126).
+    """
+    try:
+        return connection.scope["fastapi_function_astack"], connection.scope["fastapi_inner_astack"]
+    except KeyError:
+        raise RuntimeError(
+            "locked() cannot end this route's dependencies before the response, so a failed commit would go unnoticed. "
+            "It needs FastAPI 0.121 or later; if you have that, upgrade tauraft, or acquire the lock inside the route"
+        ) from None

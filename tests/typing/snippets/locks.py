@@ -59,3 +59,10 @@ async def the_same_awaited(cluster: tauraft.AsyncCluster) -> None:
 
     assert_type(await each(1), int)
     assert_type(cluster.lock(lambda number: f"job/{number}"), tauraft.AsyncHoldDecorator)
+
+
+def in_a_thread(cluster: tauraft.AsyncCluster | tauraft.AsyncClient) -> None:
+    with cluster.blocking.lock("x") as hold:
+        assert_type(hold, tauraft.Hold)
+        assert_type(cluster.blocking.kv.get("k"), tauraft.Entry | None)
+    tauraft.Lock(cluster.blocking, "x")
