@@ -651,14 +651,28 @@ def test_activating_a_plugin_with_different_data_raises_plugin_missing() -> None
     assert name not in replica.machine.system.manifest
 
 
-def test_setting_the_wall_clock_back_is_recorded_and_fires_wall_timers(desk: Harness) -> None:
-    alice = desk.open()
-    desk.wall_ns += 3_600 * SECOND_NS
-    alice.run(OnWall(desk.wall_ns + 60 * SECOND_NS))
+def test_a_timer_keeps_its_date_when_the_wall_clock_is_set_back(desk: Harness) -> None:
+    """Covers: SAFETY 134."""
+    desk.open().run(OnWall(desk.wall_ns + 60 * SECOND_NS))
+    desk.set_wall_back(45)
+    desk.advance(104)
+    assert not lines(desk)
+    desk.advance(2)
+    assert len(lines(desk)) == 1
+
+
+def test_below_level_9_setting_the_wall_clock_back_fires_every_timer_on_it() -> None:
+    desk = Harness(Desk, level=8)
+    desk.open().run(OnWall(desk.wall_ns + 60 * SECOND_NS))
+    desk.set_wall_back(45)
+    assert len(lines(desk)) == 1
+
+
+def test_setting_the_wall_clock_back_is_recorded(desk: Harness) -> None:
+    desk.advance(3_600)
     ahead = desk.wall_ns
     desk.set_wall_back(3_600)
     assert desk.machine.state.wall_ns == ahead - 3_600 * SECOND_NS
-    assert len(lines(desk)) == 1, "it fired early, to look again"
     (step,) = desk.machine.system.wall_steps.values()
     assert (step.from_ns, step.to_ns, step.leader) == (ahead, desk.wall_ns, "leader")
     desk.system(SetWall(ahead))

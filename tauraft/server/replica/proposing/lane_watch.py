@@ -11,9 +11,11 @@ from tauraft.limits import SECOND_NS
 from tauraft.records import dataclass
 from tauraft.server.replica.proposing.backlog import CLOSES_AFTER_NS, MAX_BACKLOG_NS
 from tauraft.server.state_machine import AT_ONCE, GAP_NS, Machine
+from tauraft.util.logs import get_logger
 from tauraft.util.names import is_bundled
 
 MAX_LAG_OF_FEW_NS: Final = 60 * SECOND_NS  # a plugin whose timers fit into one entry may stay this far behind
+_log: Final = get_logger("tauraft.plugins")
 
 
 @dataclass(slots=True)
@@ -33,6 +35,7 @@ class LaneWatch:
         self._machine = machine
         self._lanes: dict[str, _Progress] = {}
         self._wall_ns = 0
+        self._logged: set[str] = set()  # the plugins whose first burst has been logged
 
     @property
     def throttled(self) -> set[str]:
@@ -48,7 +51,10 @@ class LaneWatch:
         wall_ns, data_ns = machine.state.wall_ns, machine.state.data_ns
         known = self._lanes if abs(wall_ns - self._wall_ns) <= GAP_NS else {}  # an outage is not the plugin's fault
         self._lanes, self._wall_ns, endless = {}, wall_ns, []
-        for name in machine.system.passes.rows:
+        for name, current in machine.system.passes.rows.items():
+            if current.is_burst and name not in self._logged:
+                self._logged.add(name)
+                _log.info("%s has a burst of timers; calls that read no clock run before all of them have fired", name)
             progress = self._lanes[name] = known.get(name) or _Progress(machine.state.timers.order)
             first = machine.state.lanes.first(name, wall_ns, data_ns)
             if first is None or first.order <= progress.order:

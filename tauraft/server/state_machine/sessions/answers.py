@@ -24,7 +24,7 @@ from tauraft.server.state_machine.divergence import Checkpoints
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.sessions import stored_errors
 from tauraft.server.state_machine.sessions.store import OpenTicket, Outcome, Session, StoredAnswer, StoredState
-from tauraft.server.state_machine.timers import wait_timer_key
+from tauraft.server.state_machine.timers import deferred_timer_key, wait_timer_key
 from tauraft.util.names import SYSTEM
 
 EncodedAnswer: TypeAlias = tuple[AnswerKind, bytes]
@@ -54,7 +54,8 @@ class Answers:
         if sequence in session.tickets:
             if names_of(session.tickets[sequence].payload) != _DEFERRED:
                 return StoredState.WAITING
-            return StoredState.POSTPONED if self._state.paused else StoredState.DEFERRED
+            is_held_off = (SYSTEM, deferred_timer_key(session_id, sequence)) in self._state.system.timer_places
+            return StoredState.DEFERRED if is_held_off else StoredState.POSTPONED
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_run(self, session: Session, sequence: int) -> bool:
