@@ -115,8 +115,9 @@ class SimulatedClock:
     With ``rate=1.01``, its monotonic time runs one percent fast from the moment the machine boots.
     """
 
-    def __init__(self, rate: float = 1.0) -> None:
+    def __init__(self, rate: float = 1.0, machine: str = "") -> None:
         self.rate = rate
+        self._machine, self._boots = machine, 0
         self.wall_offset_s = 0.0  # the error of its wall clock
         self._slept_ns = 0
         self.busy_until_s = 0.0  # see ``spend``
@@ -126,6 +127,7 @@ class SimulatedClock:
     def start_anew(self) -> None:
         """Simulate a reboot: the monotonic clock restarts from zero, and the wall clock continues."""
         self._started_s = self._world_s()
+        self._boots += 1
 
     def suspend(self, duration_s: float) -> None:
         """Simulate a sleep of the machine, which its boot clock and its wall clock count, but not its monotonic clock."""
@@ -148,6 +150,9 @@ class SimulatedClock:
 
     def boottime_ns(self) -> int:
         return self.monotonic_ns() + self._slept_ns
+
+    def boot_clock_id(self) -> str:
+        return f"boot {self._boots} of {self._machine}"
 
     def wall_ns(self) -> int:
         now_s = max(self._world_s(), self.busy_until_s)

@@ -77,6 +77,9 @@ class SteppedClock(AlarmClock):
 
     boottime_ns = monotonic_ns
 
+    def boot_clock_id(self) -> str:
+        return ""  # no other process reads this clock
+
     def wall_ns(self) -> int:
         return EPOCH_NS + self.monotonic_ns()
 

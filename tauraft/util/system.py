@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 IS_POSIX: Final = sys.platform != "win32"
@@ -30,6 +31,20 @@ def require_posix(what: str, instead: str, *, option: str = "") -> None:
         from tauraft.errors import InvalidOption
 
         raise InvalidOption(f"{what} is not available on Windows; {instead}", option=option)
+
+
+def boot_clock_id(proc: str = "/proc") -> str:
+    """Return a name that two processes share only if they read the same boot clock, or "" if the system has none.
+
+    Time namespaces have the same boot id, but each adds its own offset to the clock.
+    """
+    try:
+        name = Path(proc, "sys/kernel/random/boot_id").read_text()
+        with suppress(FileNotFoundError):  # the kernel has no time namespaces
+            name += Path(proc, "self/timens_offsets").read_text()
+    except OSError:
+        return ""
+    return " ".join(name.split())
 
 
 if sys.platform != "win32":

@@ -28,7 +28,7 @@ unless it assembles a node or reports on all of it.
 from tauraft.server.replica.applying import Applying
 from tauraft.server.replica.authority import Authority, refusal, refused_to, refused_to_delegate, watch_refusal
 from tauraft.server.replica.availability import Availability, Suspension
-from tauraft.server.replica.clock import Clock, LogEnd
+from tauraft.server.replica.clock import Clock, ClusterClock, LogEnd
 from tauraft.server.replica.condition import Trouble
 from tauraft.server.replica.diagnostics.backup_report import BackupReport
 from tauraft.server.replica.diagnostics.no_leader_reason import voters_running
@@ -47,6 +47,7 @@ from tauraft.server.replica.maintenance.upgrades import Upgrades
 from tauraft.server.replica.opening import open_replica
 from tauraft.server.replica.pacer import Timing
 from tauraft.server.replica.proposing.renewal_lane import is_renewal
+from tauraft.server.replica.proposing.stops import Stops
 from tauraft.server.replica.replica import Replica
 from tauraft.server.replica.replica_config import ReplicaConfig
 from tauraft.server.replica.result_check import ResultCheck
@@ -58,10 +59,10 @@ from tauraft.server.replica.snapshots.progress import Progress
 from tauraft.server.replica.stored_log import StoredLog, entries_after
 
 __all__ = [
-    "Applying", "Authority", "Availability", "BackupReport", "Clock", "Coalescer", "Compaction", "Gate",
+    "Applying", "Authority", "Availability", "BackupReport", "Clock", "ClusterClock", "Coalescer", "Compaction", "Gate",
     "HealthMonitor", "HealthState", "Inbox", "Intake", "LAST_S", "LeaderInfo", "Leading", "LogEnd",
     "MAX_AUTOMATIC_BYTES", "Maintenance", "ObservedHealth", "Progress", "QuotaKeeper", "RETIRED", "RIVAL_SILENCE_NS",
-    "Replica", "ReplicaConfig", "ResultCheck", "Rival", "Rivals", "Roster", "ServedReplica", "SnapshotMover",
+    "Replica", "ReplicaConfig", "ResultCheck", "Rival", "Rivals", "Roster", "ServedReplica", "SnapshotMover", "Stops",
     "StoredLog", "Suspension", "Timing", "Trouble", "Upgrades", "Whereabouts", "capacity_bytes", "confirm_read",
     "entries_after", "is_renewal", "open_replica", "refusal", "refused_to", "refused_to_delegate", "run_at_once",
     "spare_voters", "versions_of", "voters_running", "watch_refusal",

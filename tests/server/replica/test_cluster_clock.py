@@ -255,6 +255,28 @@ def test_one_skewed_and_one_silent_voter_do_not_set_wall_time_back() -> None:
     assert cluster_clock.set_wall_back(wall) == off + WALL_BOUND_NS
 
 
+@pytest.mark.parametrize("voters", [2, 3])
+@pytest.mark.parametrize("error_s", [-7_200, 7_200])
+@pytest.mark.parametrize("is_leader_wrong", [False, True])
+def test_wall_time_runs_on_if_one_of_two_clocks_is_wrong(voters: int, error_s: int, is_leader_wrong: bool) -> None:
+    clock, error_ns = HandClock(), error_s * SECOND_NS
+    cluster_clock, began_ns = ClusterClock(clock, ELECTION_NS), clock.wall
+    cluster_clock.start_leading(2, LogEnd({1}, 50 * SECOND_NS, began_ns))
+    clock.wall += error_ns * is_leader_wrong
+    for second in range(1, 61):
+        clock.advance(1)
+        cluster_clock.confirmed([0], [began_ns + second * SECOND_NS + error_ns * (not is_leader_wrong)], voters)
+        assert abs(cluster_clock.stamp()[1] - began_ns - second * SECOND_NS) <= WALL_BOUND_NS
+
+
+def test_wall_time_follows_two_voters_that_agree() -> None:
+    clock = HandClock()
+    cluster_clock = ClusterClock(clock, ELECTION_NS)
+    cluster_clock.start_leading(2, LogEnd({1}, 0, clock.wall - 7_200 * SECOND_NS))
+    cluster_clock.confirmed([0], [clock.wall])
+    assert cluster_clock.stamp()[1] == clock.wall
+
+
 LEADER, ONE, OTHER = (Member(name, 1) for name in ("leader", "one", "other"))
 VOTERS = (LEADER, ONE, OTHER)
 

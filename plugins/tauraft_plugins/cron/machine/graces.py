@@ -61,6 +61,11 @@ class Graces(Outcomes):
             grace is None or grace.had_process or self.limited_since.get(function, 0) <= grace.since_us + grace_us(row)
         )
 
+    def timer_awaits_process(self, name: str) -> bool:
+        """Return whether a timer ends the grace of a tick that may be exempt again once its process has returned."""
+        kind, _, order = name.partition("/")
+        return kind == "grace" and ((grace := self.graces.get(int(order))) is None or grace.had_process)
+
     def _grace_begins_us(self, row: JobRow, due_us: int, context: Context) -> int:
         """Return the time from which the grace of a tick counts, if its timer was set for ``due_us`` and fires now.
 

@@ -176,7 +176,7 @@ async def step(world: World, length_s: float) -> None:
 async def stop(world: World, length_s: float) -> None:
     for node in world.nodes:
         await node.kill()
-    await step(world, length_s)
+        node.clock.suspend(length_s)
     world.start_all()
     await world.wait_until(lambda: any(node.is_up for node in world.nodes))
 
