@@ -351,7 +351,7 @@ class Story:
         for _ in range(count):
             self.now_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
             self.wall_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
-            if self.machine.state.level >= levels.HAS_LANES and self.random.random() < 0.05:
+            if self.machine.state.level >= levels.QUEUES_BY_PLUGIN and self.random.random() < 0.05:
                 self.stop(self.random.choice((1, 5, 100)))
             items = [self.item() for _ in range(self.random.choice((1, 1, 1, 4)))]
             self.commit(items)

@@ -19,8 +19,8 @@ from tauraft.limits import SECOND_NS
 from tauraft.protocol import AnswerKind, system
 from tauraft.server.state_machine.batch import Batch, Item, decode_batch
 from tauraft.server.state_machine.effects.format import Effects
-from tauraft.server.state_machine.kept_timers import why_set_aside
 from tauraft.server.state_machine.registry import load_plugins
+from tauraft.server.state_machine.timers.kept import why_set_aside
 from tauraft.server.state_machine.unknown import AWAITED
 from tauraft_integrations import windows
 from tauraft_primitives.cron import messages as cron

@@ -66,10 +66,10 @@ async def wait_until(intake: Intake, is_done: Callable[[], bool], timeout_s: flo
 async def wait_for_timers(machine: Machine, intake: Intake, plugins: Iterable[str], timeout_s: float) -> None:
     """Wait until the overdue timers of ``plugins`` have fired, so that their rows show nothing overdue (SAFETY 123)."""
     data_ns = machine.state.data_ns
-    behind = [name for name in plugins if machine.state.lanes.has_overdue_data(name, data_ns)]
+    behind = [name for name in plugins if machine.state.timers.has_overdue_data(name, data_ns)]
 
     def is_done() -> bool:
-        behind[:] = [name for name in behind if machine.state.lanes.has_overdue_data(name, data_ns)]
+        behind[:] = [name for name in behind if machine.state.timers.has_overdue_data(name, data_ns)]
         return not behind
 
     if behind and not await wait_until(intake, is_done, max(0.0, timeout_s)):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tauraft.server.state_machine.handlers.plugin_errors import Explanations
-from tauraft.server.state_machine.handlers.refused_timers import RefusedTimer
+from tauraft.server.state_machine.timers.refused import RefusedTimer
 from tauraft.util.logs import get_logger
 
 

@@ -15,13 +15,13 @@ from tauraft.fsm.codecs.codec import INT_MAX
 from tauraft.fsm.declarations.attributes import all_tables
 from tauraft.fsm.tables import TableSet
 from tauraft.server.state_machine import levels
-from tauraft.server.state_machine.lanes import Lanes
-from tauraft.server.state_machine.present import Present
 from tauraft.server.state_machine.sessions.places import Lines
 from tauraft.server.state_machine.sessions.request_ledger import RequestLedger
 from tauraft.server.state_machine.sessions.store import Sessions
 from tauraft.server.state_machine.tables import Ending, System
 from tauraft.server.state_machine.timers import Timers
+from tauraft.server.state_machine.timers.firing import Backlogs
+from tauraft.server.state_machine.timers.old_logs.present import Present
 from tauraft.server.state_machine.upgrades.successor import Successor
 from tauraft.util.names import SYSTEM
 
@@ -34,7 +34,7 @@ class State:
     The ``Final`` attributes are never replaced, not even when a snapshot is loaded, so other objects may keep them.
     """
 
-    __slots__ = ("fsms", "is_discarded", "lanes", "level", "lines", "now_ns", "paused", "present", "quota_bytes",
+    __slots__ = ("backlogs", "fsms", "is_discarded", "level", "lines", "now_ns", "paused", "present", "quota_bytes",
                  "recordings", "requests", "revision", "sessions", "successor", "system", "tables", "timers",
                  "user_commands", "wall_ns")  # fmt: skip
 
@@ -45,7 +45,7 @@ class State:
         self.add_tables(self.system)
         self.timers: Final = Timers(self.system)
         self.present: Final = Present(self.system, self.timers)
-        self.lanes: Final = Lanes(self.system)
+        self.backlogs: Final = Backlogs(self.system, self.timers)
         self.lines: Final = Lines(self.sessions, self.system)
         self.requests = RequestLedger()
         self.fsms: dict[str, FSM] = {}  # the active plugins, in the order of their activation

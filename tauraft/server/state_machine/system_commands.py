@@ -5,7 +5,6 @@ Most of them go to the part that owns their subject. Those that only write a few
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from tauraft.errors import InvalidCommand
@@ -53,7 +52,6 @@ from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.eviction import MAX_EVICTED, Wanted, largest_first
 from tauraft.server.state_machine.hold_off import HoldOff
 from tauraft.server.state_machine.manifest import PluginManifest
-from tauraft.server.state_machine.moved_timers import begin_moving_timers, move_timers
 from tauraft.server.state_machine.replay.receipts import Difference, Receipts
 from tauraft.server.state_machine.runner import Runner
 from tauraft.server.state_machine.scheduler import Scheduler
@@ -67,6 +65,7 @@ from tauraft.server.state_machine.tables import (
     ReplicaRow,
     WallStep,
 )
+from tauraft.server.state_machine.timers.old_logs.moved_timers import begin_moving_timers, move_timers
 from tauraft.server.state_machine.tokens import Tokens
 from tauraft.server.state_machine.upgrades.activation import Activation
 from tauraft.server.state_machine.upgrades.conversion import Conversion
@@ -117,7 +116,7 @@ class SystemCommands:
             case Activate() if message.fsm_name == SYSTEM:
                 before = state.level
                 self._manifest.raise_level(message.version)
-                if before < levels.HAS_LANES <= state.level:
+                if before < levels.QUEUES_BY_PLUGIN <= state.level:
                     state.wall_ns = state.present_ns  # it is never held back again
                     begin_moving_timers(runner)
             case MoveTimers():
@@ -242,7 +241,6 @@ class SystemCommands:
         def note() -> None:
             self._system.note_wall_step(state.revision, step)
             state.timers.wall_was_set_back(wall_ns)
-            for name, current in list(self._system.passes.items()):
-                self._system.passes[name] = replace(current, wall_ns=min(current.wall_ns, wall_ns))
+            state.backlogs.wall_was_set_back(wall_ns)
 
         runner.in_own_scope(note)

@@ -23,8 +23,8 @@ from tauraft.node.plugins.deaths import HandlerDeaths
 from tauraft.protocol.system import Close, Open, Resume, RetryTimers, Suspend, Transaction
 from tauraft.server.replica.proposing.pacing import FEWEST_AT_ONCE
 from tauraft.server.state_machine import AT_ONCE, AWAITED, HandlerMonitor, Item, load_plugins
-from tauraft.server.state_machine.firing import Firing
 from tauraft.server.state_machine.handlers import guard
+from tauraft.server.state_machine.timers.firing import Firing
 from tauraft.util.helper_threads import is_helper_thread
 from tests.server.replica.cluster import Cluster
 
@@ -218,7 +218,7 @@ def test_slow_commands_do_not_get_another_plugin_suspended_for_its_recurring_tim
     assert not rig.leader.machine.system.manifest["acme.oven"].suspended
 
 
-def test_slow_timers_on_the_cluster_clock_leave_time_for_another_plugins_lane(rig: Rig) -> None:
+def test_slow_timers_on_the_cluster_clock_leave_time_for_another_plugins_queue(rig: Rig) -> None:
     WORK["rye"] = rig.spend(0.3)
     rig.run(Oven.check(0))
     rig.run(Mill.keep_grinding("rye"))

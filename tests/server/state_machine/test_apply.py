@@ -583,10 +583,10 @@ def test_timers_over_the_limit_per_entry_fire_in_the_next_entry(desk: Harness) -
     alice = desk.open()
     alice.run(Later(1, "note", MAX_FIRED_PER_ENTRY + 3))
     desk.now_ns += SECOND_NS + 1_000
-    assert desk.machine.state.timers.has_backlog(desk.now_ns, desk.wall_ns)
+    assert desk.machine.state.timers.has_backlog(desk.now_ns)
     desk.system(Tick())
     assert len(lines(desk)) == MAX_FIRED_PER_ENTRY
-    assert not desk.machine.state.timers.has_backlog(desk.now_ns, desk.wall_ns)
+    assert not desk.machine.state.timers.has_backlog(desk.now_ns)
     desk.system(Tick())
     assert len(lines(desk)) == MAX_FIRED_PER_ENTRY + 3
 

@@ -171,22 +171,20 @@ def ring_a_crowd(level: int, count: int, first_ns: int = 0) -> tuple[Harness, in
 def test_timers_with_one_deadline_fire_in_bounded_batches() -> None:
     """Firing all timers at once would delay other commands, including keepalives, so clients could lose their locks."""
     replica, at_ns = ring_a_crowd(levels.SPREADS_TIMERS, 20 * AT_ONCE + 1)
-    later_ns, wall_ns = at_ns + 5 * SECOND_NS, replica.wall_ns
+    later_ns = at_ns + 5 * SECOND_NS
     for _ in range(21):
-        replica.now_ns, _ = replica.machine.state.timers.hold_back(later_ns, wall_ns)
-        assert not replica.machine.state.timers.has_backlog(replica.now_ns, wall_ns)
+        replica.now_ns = replica.machine.state.timers.hold_back(later_ns)
+        assert not replica.machine.state.timers.has_backlog(replica.now_ns)
         replica.system(Tick())
     rung = Counter(replica.fsm(Bells).rung.values())
     assert sorted(rung.values()) == [1, *[AT_ONCE] * 20]
-    assert replica.machine.state.timers.hold_back(later_ns, wall_ns) == (later_ns, wall_ns)
+    assert replica.machine.state.timers.hold_back(later_ns) == later_ns
 
 
 def test_timers_with_one_deadline_are_not_spread_at_level_1() -> None:
     replica, at_ns = ring_a_crowd(1, 3 * AT_ONCE)
     assert {deadline for deadline, _ in replica.machine.system.timers if deadline < 10 * SECOND_NS} == {at_ns}
-    assert replica.machine.state.timers.hold_back(at_ns + SECOND_NS, replica.wall_ns)[0] == at_ns, (
-        "they are reached all the same"
-    )
+    assert replica.machine.state.timers.hold_back(at_ns + SECOND_NS) == at_ns, "they are reached all the same"
 
 
 def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:

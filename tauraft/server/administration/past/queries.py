@@ -81,7 +81,7 @@ class Queries:
         if waited.cancelled_caught:
             raise NoLeader(f"no leader confirmed the read within {seconds:g} s; nothing was run")
         machine = self._machine
-        behind = machine.state.lanes.behind(machine.state.wall_ns, machine.state.data_ns)
+        behind = machine.state.timers.plugins_behind(machine.state.wall_ns, machine.state.data_ns)
         await wait_for_timers(self._machine, self._intake, behind, waited.deadline - trio.current_time())
 
     async def _run_here(self, question: Question, seconds: float, *, moves_horizon: bool = False) -> dict[str, Any]:

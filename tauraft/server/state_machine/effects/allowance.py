@@ -13,7 +13,7 @@ from tauraft.server.state_machine.timers import MAX_FIRED_PER_ENTRY
 
 
 class Allowance:
-    """Gives ``SLOW_NS`` each to the shared timers, the lanes and the commands of one prepared entry.
+    """Gives ``SLOW_NS`` each to the shared timers, the plugins' own queues and the commands of one prepared entry.
 
     Whatever needs only bundled code always runs. If ``fires_timers`` is False, no other timer does. ``fired`` counts the
     timers that earlier entries have fired at the same time.
@@ -35,8 +35,8 @@ class Allowance:
         self._timers_end_ns = self._timers_end_ns or now_ns + SLOW_NS
         return self._fires_timers and now_ns <= self._timers_end_ns
 
-    def begin_lanes(self) -> None:
-        """Give the lanes their own time. Otherwise slow timers of the cluster clock could keep them from ever firing."""
+    def begin_plugin_queues(self) -> None:
+        """Give the plugins' queues their own time. Otherwise slow shared timers could keep them from ever firing."""
         self._timers_end_ns = 0
 
     def firing(self, payload: bytes) -> None:

@@ -32,13 +32,13 @@ from tauraft.protocol.system import Open
 from tauraft.server.state_machine import levels
 from tauraft.server.state_machine.handlers.context import SessionlessContext, needs_session
 from tauraft.server.state_machine.hold_off import HoldOff
-from tauraft.server.state_machine.lanes import why_behind
 from tauraft.server.state_machine.runner import POSTPONED, Result, Runner
 from tauraft.server.state_machine.scheduler import Scheduler
 from tauraft.server.state_machine.sessions.answers import Answers, EncodedAnswer, session_gone
 from tauraft.server.state_machine.sessions.request_ledger import Request, most_ids
 from tauraft.server.state_machine.sessions.session_runner import SessionRunner
 from tauraft.server.state_machine.sessions.store import OpenTicket, Sender, Session, SharedWait, detached_place
+from tauraft.server.state_machine.timers.firing import why_behind
 from tauraft.types import Owner
 
 
@@ -246,7 +246,7 @@ class DelegationRunner:
             runner.context, runner.sessionless_sender = usual, None
         if result is POSTPONED:
             # It has no session to wait in, and a retry with the same request id must run it.
-            raise why_behind(runner.awaited_lane) if runner.awaited_lane else runner.why_paused()
+            raise why_behind(runner.awaited_plugin) if runner.awaited_plugin else runner.why_paused()
         kind, data, _ = result
         assert kind is not None
         self._answers.add_to_checksum(message.fsm, kind, data)

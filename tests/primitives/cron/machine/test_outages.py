@@ -6,7 +6,7 @@ import pytest
 
 from tauraft.protocol.system import CatchUp, Tick
 from tauraft.server.state_machine import levels
-from tauraft.server.state_machine.present import BUNDLED
+from tauraft.server.state_machine.timers.old_logs.present import BUNDLED
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import firing
 from tauraft_plugins.cron.machine.due import MAX_CAUGHT_UP, MAX_SKIPPED_ROWS, MISSED_OF_ALL

@@ -14,8 +14,8 @@ import trio
 
 from tauraft.server.replica.proposing import pacing
 from tauraft.server.state_machine import AT_ONCE, levels
-from tauraft.server.state_machine.firing import Firing
 from tauraft.server.state_machine.scheduler import Scheduler
+from tauraft.server.state_machine.timers.firing import Firing
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 from tests.simulator.chaos.outages.customers import SESSION_TTL_S, Call, Customers

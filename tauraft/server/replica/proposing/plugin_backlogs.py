@@ -1,6 +1,6 @@
-"""Finds the plugins whose lanes of timers never catch up (SAFETY 107).
+"""Finds the plugins whose own queues of timers never catch up (SAFETY 107).
 
-Such a lane holds back no clock, but its plugin's commands wait longer and longer, and it uses up the members' time.
+Such a queue holds back no clock, but its plugin's commands wait longer and longer, and it uses up the members' time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _log: Final = get_logger("tauraft.plugins")
 
 @dataclass(slots=True)
 class _Progress:
-    """A lane's lag is measured once in each *round*, which ends when all timers from before the round have fired."""
+    """A plugin's lag is measured once in each *round*, which ends when all timers from before the round have fired."""
 
     order: int  # the number of the last timer from before this round
     least_lag_ns: int | None = None
@@ -28,35 +28,35 @@ class _Progress:
     is_throttled: bool = False
 
 
-class LaneWatch:
-    """What the leader knows about the lanes that are behind."""
+class PluginBacklogs:
+    """What the leader knows about the plugins that have a backlog."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self._lanes: dict[str, _Progress] = {}
+        self._progress: dict[str, _Progress] = {}
         self._wall_ns = 0
         self._logged: set[str] = set()  # the plugins whose first burst has been logged
 
     @property
     def throttled(self) -> set[str]:
         """The plugins whose commands must stay out of the log, because they may be what keeps setting timers."""
-        return {name for name, progress in self._lanes.items() if progress.is_throttled and not is_bundled(name)}
+        return {name for name, progress in self._progress.items() if progress.is_throttled and not is_bundled(name)}
 
     def clear(self) -> None:
-        self._lanes.clear()
+        self._progress.clear()
 
     def look(self, monotonic_ns: int) -> list[str]:
         """Return the plugins that have not gained on the clock for seconds, even without their commands."""
         machine = self._machine
         wall_ns, data_ns = machine.state.wall_ns, machine.state.data_ns
-        known = self._lanes if abs(wall_ns - self._wall_ns) <= GAP_NS else {}  # an outage is not the plugin's fault
-        self._lanes, self._wall_ns, endless = {}, wall_ns, []
-        for name, current in machine.system.passes.rows.items():
-            if current.is_burst and name not in self._logged:
+        known = self._progress if abs(wall_ns - self._wall_ns) <= GAP_NS else {}  # an outage is not the plugin's fault
+        self._progress, self._wall_ns, endless = {}, wall_ns, []
+        for name, cutoff in machine.system.passes.rows.items():
+            if cutoff.is_burst and name not in self._logged:
                 self._logged.add(name)
                 _log.info("%s has a burst of timers; calls that read no clock run before all of them have fired", name)
-            progress = self._lanes[name] = known.get(name) or _Progress(machine.state.timers.order)
-            first = machine.state.lanes.first(name, wall_ns, data_ns)
+            progress = self._progress[name] = known.get(name) or _Progress(machine.state.timers.order)
+            first = machine.state.timers.first_due(name, wall_ns, data_ns)
             if first is None or first.order <= progress.order:
                 continue
             progress.order, lag_ns = machine.state.timers.order, wall_ns - first.wall_ns
@@ -70,5 +70,5 @@ class LaneWatch:
                     progress.gained_at_ns, progress.is_throttled = monotonic_ns, True
             elif monotonic_ns - progress.gained_at_ns >= MAX_BACKLOG_NS:
                 endless.append(name)
-                del self._lanes[name]
+                del self._progress[name]
         return endless

@@ -105,14 +105,14 @@ def jump(house, by_ns=3 * DAY_NS):
 
 
 def finish(house):
-    """Apply entries, a millisecond apart, until no lane is behind."""
+    """Apply entries, a millisecond apart, until no plugin has a backlog."""
     for _ in range(1_000):
         if not house.machine.system.passes:
             assert not house.machine.system.waiting_commands
             return
         house.now_ns += 1_000_000
         jump(house, 1_000_000)
-    pytest.fail("the pass does not end")
+    pytest.fail("the backlog does not end")
 
 
 def test_a_command_waits_for_the_overdue_timers_of_its_own_plugin_only(house):
@@ -176,7 +176,7 @@ def test_a_timer_waits_for_the_earlier_timers_of_a_plugin_that_it_needs(house, c
     alice = house.open()
     alice.run(Auctions.open(count))
     alice.run(Agent.bid_at(house.wall_ns + 5 * SECOND_NS))
-    for _ in range(entries):  # the entry's index decides which lane is first
+    for _ in range(entries):  # the entry's index decides which plugin is first
         house.system(Tick())
     jump(house)
     finish(house)
@@ -227,7 +227,7 @@ def test_a_query_sees_no_time_past_a_deadline_and_waits_only_for_durations(house
     assert house.machine.runner.answer(Auctions.look(), can_wait=True) == house.wall_ns
 
 
-def test_a_pass_continues_in_the_present_after_another_outage(house):
+def test_a_backlog_continues_in_the_present_after_another_outage(house):
     house.open().run(Auctions.open(MANY, DAY_NS))
     jump(house)
     jump(house)
@@ -236,7 +236,7 @@ def test_a_pass_continues_in_the_present_after_another_outage(house):
     assert list(house.fsm(Auctions).seen.values())[AT_ONCE:] == [ended_ns] * MANY
 
 
-def test_a_clock_that_is_set_back_during_a_pass_sets_the_pass_back_too(house):
+def test_a_clock_that_is_set_back_during_a_backlog_sets_its_cutoff_back_too(house):
     alice = house.open()
     alice.run(Auctions.open(2 * MANY))
     jump(house)
@@ -245,7 +245,7 @@ def test_a_clock_that_is_set_back_during_a_pass_sets_the_pass_back_too(house):
     assert house.fsm(Auctions).seen.last()[1] <= house.wall_ns
 
 
-def test_retiring_a_plugin_ends_its_pass_and_answers_its_callers(house):
+def test_retiring_a_plugin_ends_its_backlog_and_answers_its_callers(house):
     alice = house.open()
     alice.run(Auctions.open(0))
     alice.run(Other.open(2 * MANY))
