@@ -23,6 +23,7 @@ import tauraft
 from tauraft_integrations.clusters import Address
 
 STATE: Final = "tauraft"
+_HOLDS: Final = "tauraft.holds"  # the key, in a request's scope, of the holds that ``locked`` has acquired for it
 
 Lifespan: TypeAlias = Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any] | None]]
 
@@ -100,9 +101,11 @@ def locked(
 
     When the route returns, all of its dependencies with ``yield`` end, whatever their order or ``scope``. The lock is
     released next, and the response is sent last. A dependency that commits therefore does so under the lock, and its
-    error reaches the caller. A streamed body or a background task has neither the lock nor those dependencies.
+    error reaches the caller. A streamed body or a background task has neither the lock nor those dependencies. A route
+    with ``yield`` therefore raises ``TypeError``.
 
-    The route must not release the hold, or acquire the same lock again. This needs FastAPI 0.121 or later.
+    If several of these dependencies have one name, the request acquires that lock once, with the options of the first.
+    The route itself must not acquire the lock again, or release the hold. This needs FastAPI 0.121 or later.
     """
     from fastapi import Depends
 
@@ -117,6 +120,15 @@ def locked(
     async def hold_lock(
         connection: HTTPConnection, cluster: tauraft.AsyncCluster = cluster_dependency, key: str = name_dependency
     ) -> tauraft.AsyncHold:
+        endpoint = inspect.unwrap(connection.scope["endpoint"])
+        if inspect.isgeneratorfunction(endpoint) or inspect.isasyncgenfunction(endpoint):
+            raise TypeError(
+                "locked() releases its lock before the response, so it cannot protect a route with `yield`, which runs "
+                "during the response; acquire the lock inside that route instead"
+            )
+        holds: dict[str, tauraft.AsyncHold] = connection.scope.setdefault(_HOLDS, {})
+        if key in holds:  # the caller's input can make two names equal, as in a transfer from an account to itself
+            return holds[key]
         lock = cluster.lock(
             key, timeout=timeout, ttl=ttl, lock_delay=lock_delay, priority=priority, reason=reason, on_loss=on_loss
         )
@@ -127,7 +139,9 @@ def locked(
         # The earlier dependencies end after that block. A second block keeps the lock until they have committed too.
         hold.reenter()
         await before_response.enter_async_context(hold)
+        before_response.callback(holds.pop, key)  # a middleware may run the request again with the same scope
         before_response.push_async_exit(after_response)
+        holds[key] = hold
         return hold
 
     return hold_lock

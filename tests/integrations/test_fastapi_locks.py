@@ -165,6 +165,37 @@ async def test_two_locks_outlast_a_dependency_between_them(app, cluster):
     assert states == [True, True, False, False]
 
 
+async def test_a_request_acquires_a_lock_once_if_two_dependencies_name_it(app, cluster):
+    @app.post("/accounts/{id}")
+    def transfer(
+        source: Annotated[tauraft.AsyncHold, Depends(locked("account/1"))],
+        target: Annotated[tauraft.AsyncHold, Depends(locked(account_name))],
+    ):
+        return source is target
+
+    async with serving(app) as client:
+        assert [(await client.post(f"/accounts/{id}")).json() for id in (1, 2)] == [True, False]
+        assert not await cluster.lock("account/1").locked()
+
+
+async def test_a_route_with_yield_is_refused_because_it_would_run_without_the_lock(app):
+    @app.exception_handler(TypeError)
+    async def refused(request, error):
+        return JSONResponse(str(error), status_code=500)
+
+    @app.get("/def", dependencies=[Depends(locked("chat"))])
+    def sync_stream():
+        yield 1
+
+    @app.get("/async", dependencies=[Depends(locked("chat"))])
+    async def async_stream():
+        yield 1
+
+    async with serving(app) as client:
+        for path in ("/def", "/async"):
+            assert "a route with `yield`" in (await client.get(path)).text
+
+
 async def test_a_timeout_fails_the_request_and_ends_the_earlier_dependencies(app, cluster):
     ended = []
 
@@ -189,5 +220,5 @@ def test_a_name_function_must_annotate_its_parameters():
 async def test_the_dependency_refuses_to_run_without_the_exit_stacks_of_fastapi(cluster):
     async with cluster:
         with pytest.raises(RuntimeError, match=r"FastAPI 0\.121"):
-            await locked("bank")(Request({"type": "http"}), cluster, "bank")
+            await locked("bank")(Request({"type": "http", "endpoint": account_name}), cluster, "bank")
         assert not await cluster.lock("bank").locked()
