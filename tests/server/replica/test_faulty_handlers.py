@@ -313,7 +313,10 @@ def test_a_plugin_that_hangs_twice_is_suspended_and_keeps_its_remaining_timers(r
     rig.leader.propose_system(Resume(NAME))
     rig.cluster.tick(10)
     # The timer that was stopped is kept too. With the same code, it fires only on request (SAFETY 125).
-    assert rig.sacks == ["stones"] * 2 and len(list(rig.leader.machine.kept_timers.failed())) == 1
+    assert rig.sacks == ["stones"] * 2 and [
+        one.has_failed for one in rig.leader.machine.kept_timers.index.groups()
+    ] == [True]
+    assert len(list(rig.leader.machine.kept_timers)) == 1
     rig.leader.propose_system(RetryTimers(NAME))
     rig.cluster.tick(10)
     assert rig.sacks == ["stones"] * 3

@@ -4,7 +4,7 @@ Due timers fire in the order of their deadlines, and timers with equal deadlines
 scheduled. The other modules of this package decide the rest:
 
 - ``firing`` runs the due timers, and the commands that have waited for them.
-- ``kept`` sets aside the timers that have failed, or that this release cannot read.
+- ``kept`` sets aside the timers that have failed, or that this release cannot read. ``kept_index`` counts them.
 - ``refused`` and ``units`` report the mistakes of plugins.
 - ``old_logs`` has what only the logs below cluster level 8 need.
 

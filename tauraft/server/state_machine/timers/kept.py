@@ -26,6 +26,7 @@ from tauraft.server.state_machine.notifications import Notifications
 from tauraft.server.state_machine.runner import NOT_ACTIVE, Runner
 from tauraft.server.state_machine.tables import MissingRow, TimerRow
 from tauraft.server.state_machine.timers import END, FAILED_NS, KEPT_NS
+from tauraft.server.state_machine.timers.kept_index import KeptIndex
 from tauraft.server.state_machine.upgrades.plugin_schemas import has_message, is_editable
 from tauraft.util.logs import get_logger
 from tauraft.util.names import is_bundled
@@ -49,16 +50,11 @@ class KeptTimers:
     def __init__(self, runner: Runner, notifications: Notifications) -> None:
         self._runner, self._system, self._notifications = runner, runner.state.system, notifications
         self._state = runner.state
+        self.index = KeptIndex(self._system.timers)
         self._logged: set[tuple[str, str]] = set()  # the commands for which a kept timer has been logged
 
     def __iter__(self) -> Iterator[TimerRow]:
         return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (END, 0)))
-
-    def unreadable(self) -> Iterator[TimerRow]:
-        return (timer for _, timer in self._system.timers.range((KEPT_NS, 0), (FAILED_NS, 0)))
-
-    def failed(self) -> Iterator[TimerRow]:
-        return (timer for _, timer in self._system.timers.range((FAILED_NS, 0), (END, 0)))
 
     def keep_if_unreadable(self, timer: TimerRow) -> bool:
         """Keep a timer that has just become due if it needs other code, and return whether it does."""
