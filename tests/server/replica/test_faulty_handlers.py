@@ -43,6 +43,11 @@ class Mill(FSM, name=NAME):
         WORK.get(grain, bool)(self)
 
     @applies
+    def grind_by(self, context: Context, grain: str, deadline_ns: int) -> None:
+        if context.data_ns < deadline_ns:
+            context.run(Mill.grind(grain))
+
+    @applies
     def plan(self, context: Context, grain: str, timers: int, is_hold: bool = False) -> None:
         for number in range(timers):
             clock = "cluster" if is_hold else None
@@ -256,13 +261,15 @@ def test_slow_timers_of_a_bundled_plugin_fire_in_smaller_portions(
 
 
 @pytest.mark.parametrize("is_hold", [False, True], ids=["data", "cluster"])
-def test_bundled_commands_pass_slow_timers_and_the_plugins_own_commands_do_not(rig: Rig, is_hold: bool) -> None:
+def test_bundled_commands_pass_slow_timers_and_the_plugins_own_that_read_a_clock_do_not(
+    rig: Rig, is_hold: bool
+) -> None:
     WORK["rye"] = rig.spend(0.5)
     rig.run(Mill.plan("rye", 20, is_hold))
     rig.cluster.tick(3)
     rig.run(Put("k", b""), session=1)
     assert 0 < len(rig.sacks) <= 3
-    rig.run(Mill.grind("oats"))
+    rig.run(Mill.grind_by("oats", 1 << 62))
     assert rig.sacks == ["rye"] * 20 + ["oats"]
     now_ns = rig.leader.machine.state.now_ns
     rig.cluster.tick(5)

@@ -76,6 +76,34 @@ class Seats(FSM, name="acme.seats"):
             context.schedule(f"{name}/{number}", wall_time_of(wall_ns) if wall_ns else timedelta(0), Seats.free(-1))
 
 
+class Desk(FSM, name="acme.desk"):
+    line: Table[int, None]
+    served_ns: Table[int, int]
+
+    @applies
+    def plan(self, context: Context, count: int, seconds: int, repeats: bool = False) -> None:
+        for number in range(count):
+            context.schedule(f"{seconds}/{number}", timedelta(seconds=seconds), Desk.ring(number, repeats))
+
+    @applies
+    def ring(self, context: Context, number: int, repeats: bool) -> None:
+        if repeats:
+            context.schedule(str(number), timedelta(milliseconds=1), Desk.ring(number, repeats))
+        if number == LAST:
+            context.run(Desk.serve())
+
+    @applies
+    def join(self, context: Context, number: int) -> None:
+        self.line[number] = None
+
+    @applies
+    def serve(self, context: Context) -> None:
+        now_ns = context.data_ns
+        for number in list(self.line):
+            del self.line[number]
+            self.served_ns[number] = now_ns
+
+
 class Agent(FSM, name="acme.agent", reads=[Seats]):
     @applies
     def count(self, context: Context, steps: list[str]) -> int:
@@ -189,7 +217,37 @@ def test_an_old_timer_does_not_free_the_seat_of_the_next_holder():
     assert second.value and not alice.run(Seats.reserve("c", LAST, 1, 3_600)).value
 
 
-def test_a_timer_that_is_set_in_a_burst_for_the_past_is_due_only_after_the_burst():
+@pytest.mark.parametrize("count", [COUNT, COUNT - 1], ids=["timer", "waiting command"])
+def test_no_handler_sees_a_time_from_before_a_command_whose_rows_it_sees(count):
+    hall = Harness(Desk)
+    alice, sent_ns = hall.open(), {}
+    alice.run(Desk.plan(3 * AT_ONCE, 1))
+    alice.run(Desk.plan(count, 2))
+    tick(hall, 1)
+    hall.now_ns += SECOND_NS
+    serving = alice.run(Desk.serve())
+    while not serving.is_done:
+        hall.now_ns += 1_000_000
+        sent_ns[len(sent_ns)] = hall.now_ns
+        assert alice.run(Desk.join(len(sent_ns) - 1)).is_done
+    served_ns = hall.fsm(Desk).served_ns
+    assert len(served_ns) > 3 and all(at_ns >= sent_ns[number] for number, at_ns in served_ns.items())
+
+
+def test_other_commands_do_not_starve_one_that_waits_in_an_endless_burst():
+    hall = Harness(Desk)
+    alice = hall.open()
+    alice.run(Desk.plan(3 * AT_ONCE, 1, True))
+    tick(hall, 1)
+    serving = alice.run(Desk.serve())
+    for number in range(20):
+        hall.now_ns += 1_000_000
+        hall.wall_ns += 1_000_000
+        alice.run(Desk.join(number))
+    assert serving.is_done
+
+
+def test_a_timer_that_is_set_in_a_burst_for_the_past_is_due_at_the_real_time():
     hall, alice = begin_burst()
     tick(hall, 1)
     assert alice.run(Seats.remind("past", 1, SECOND_NS)).is_done

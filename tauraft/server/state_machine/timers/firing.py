@@ -96,6 +96,10 @@ class Backlogs:
             data_ns = first[0][0] - 1
         return wall_ns, data_ns
 
+    def advance(self, name: str, wall_ns: int, data_ns: int) -> None:
+        """Move a cutoff to the times of a command that has run during its burst. Call this in an open scope."""
+        self._cutoffs[name] = replace(self._cutoffs[name], wall_ns=wall_ns, data_ns=data_ns)
+
     def wall_was_set_back(self, wall_ns: int) -> None:
         """Set the cutoffs back too, so that no timer fires ahead of the corrected clock. Call this in an open scope."""
         for name, cutoff in list(self._cutoffs.items()):
@@ -137,7 +141,7 @@ class Firing:
     def end_bursts(self) -> None:
         """Make all commands wait for their plugin's overdue timers again. Call this after an outage."""
         for name, cutoff in list(self._system.passes.items()):
-            self._store(name, replace(cutoff, is_burst=False))
+            self._store(name, replace(cutoff, burst_order=0))
 
     def keep_up(self, count: int) -> None:
         """Fire ``count`` more timers of each plugin that does not delay its commands, which have just set that many."""
@@ -170,7 +174,7 @@ class Firing:
         """Take up to ``count`` steps: fire a plugin's timers up to its cutoff, and then run the commands from before it."""
         state, timers, backlogs = self._state, self._timers, self._backlogs
         cutoff: Cutoff | None = self._system.passes.get(name) or self._new_cutoff(name)
-        fired = 0
+        fired, due = 0, None
         while cutoff is not None:
             backlogs.running = name, cutoff
             if (due := timers.first_due(name, cutoff.wall_ns, cutoff.data_ns)) is not None:
@@ -188,13 +192,15 @@ class Firing:
                 self._scheduler.run_postponed_command(waiting[1])
             else:
                 is_behind = waiting is not None or timers.first_due(name, state.wall_ns, state.data_ns) is not None
-                cutoff = self._new_cutoff(name, continues_burst=cutoff.is_burst) if is_behind else None
+                cutoff = self._new_cutoff(name, cutoff.burst_order) if is_behind else None
                 continue
             count -= 1
         backlogs.running = None
-        self._store(name, cutoff)
         if cutoff is not None and cutoff.is_burst:
             backlogs.timer_limits[name] = timers.count_of(name) + fired // 2
+            if due is not None and due.order > cutoff.burst_order and self._first_waiting(name) is not None:
+                cutoff = replace(cutoff, burst_order=0)  # other commands could move it forever, and starve this one
+        self._store(name, cutoff)
 
     def _fire(self, due: DueTimer) -> bool:
         """Fire a timer of a plugin's queue. Return False if it stays, because it needs a plugin with an earlier one."""
@@ -221,13 +227,14 @@ class Firing:
     def _first_waiting(self, name: str) -> tuple[tuple[str, int], PostponedCommand] | None:
         return next(self._system.waiting_commands.under(name), None)
 
-    def _new_cutoff(self, name: str, *, continues_burst: bool = False) -> Cutoff:
+    def _new_cutoff(self, name: str, burst_order: int = 0) -> Cutoff:
         state = self._state
         first = self._timers.first_due(name, state.wall_ns, state.data_ns)
         follows_gap = first is not None and state.wall_ns - first.wall_ns > GAP_NS
         # The timers that have become due during a long burst are late too, but not because of an outage.
-        is_burst = continues_burst or (not follows_gap and not is_bundled(name) and state.level >= levels.SERVES_BURSTS)
-        return Cutoff(state.wall_ns, state.data_ns, state.revision, follows_gap, is_burst)
+        if not (burst_order or follows_gap or is_bundled(name)) and state.level >= levels.SERVES_BURSTS:
+            burst_order = self._timers.order
+        return Cutoff(state.wall_ns, state.data_ns, state.revision, follows_gap, burst_order)
 
     def _store(self, name: str, cutoff: Cutoff | None) -> None:
         cutoffs = self._system.passes
