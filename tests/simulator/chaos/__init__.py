@@ -19,6 +19,8 @@ If ``--only`` names its steps, it takes them in that order, one in each round. O
 
 ``past/`` is a sixth kind, which checks ``history`` and ``as_of`` on every member. Play it with ``--history``.
 
+``scripts/`` is a seventh kind, with scripts that start and exit, bursts of timers and wrong dates. Play it with ``--scripts``.
+
 ``forced/`` has the named plans whose scripts reach each mechanism with any seed. Play one with ``--plan NAME``.
 
 Without a named plan, the seed's number selects these kinds of run, which can coincide:

@@ -21,6 +21,7 @@ from tests.simulator.chaos.past.runs import EVENTS as HISTORY_EVENTS
 from tests.simulator.chaos.plans import HAZARDS
 from tests.simulator.chaos.reach import table
 from tests.simulator.chaos.runs import ROUNDS, Outcome
+from tests.simulator.chaos.scripts.runs import EVENTS as SCRIPT_EVENTS
 
 
 @click.command()
@@ -42,6 +43,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
 @click.option("--edits", is_flag=True, help="Deploy random edits of a plugin. --only then names the kinds of edit.")
 @click.option("--outages", is_flag=True, help="Play long outages and clock steps. --only then names the events.")
 @click.option("--history", is_flag=True, help="Check SQL over the past on every member. --only then names the events.")
+@click.option("--scripts", is_flag=True, help="Play scripts that start and exit. --only then names the events.")
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
 @click.option("--log", is_flag=True, help="Show what the nodes log.")
@@ -57,6 +59,7 @@ def main(
     edits: bool,
     outages: bool,
     history: bool,
+    scripts: bool,
     go_on: bool,
     jobs: int,
     log: bool,
@@ -77,6 +80,12 @@ def main(
         raise click.UsageError("--history cannot be combined with --hazard, --plan, --dense, --edits or --outages")
     if history and not set(only) <= set(HISTORY_EVENTS):
         raise click.UsageError(f"with --history, --only must be one of {', '.join(HISTORY_EVENTS)}")
+    if scripts and (hazard or plan or dense or edits or outages or history):
+        raise click.UsageError(
+            "--scripts cannot be combined with --hazard, --plan, --dense, --edits, --outages or --history"
+        )
+    if scripts and not set(only) <= set(SCRIPT_EVENTS):
+        raise click.UsageError(f"with --scripts, --only must be one of {', '.join(SCRIPT_EVENTS)}")
     hazards = [name for name in hazard if name != "none"] if hazard else None
     options: dict[str, Any] = {"subject": dense} if dense else {"only": only, "hazards": hazards, "plan_name": plan}
     if edits:
@@ -85,6 +94,8 @@ def main(
         options = {"events": only or EVENTS}
     if history:
         options = {"history_events": only or HISTORY_EVENTS}
+    if scripts:
+        options = {"script_events": only or SCRIPT_EVENTS}
     passed: list[Outcome] = []
     cpu_s = 0.0
     seeds = range(seed, seed + count * stride, stride)
@@ -101,7 +112,7 @@ def main(
             f"{', '.join(outcome.faults)}; trace {outcome.trace}"
         )
     reached = sorted({name for outcome in passed for name in outcome.reached})
-    names = reached if dense or edits or outages or history else NAMES
+    names = reached if dense or edits or outages or history or scripts else NAMES
     click.echo(f"\n{table(names, [outcome.reached for outcome in passed])}\n")
     click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
     sys.exit(len(passed) < count)

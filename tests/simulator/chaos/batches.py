@@ -18,6 +18,7 @@ from tests.simulator.chaos.editing.runs import play_edits
 from tests.simulator.chaos.outages.runs import play_outages
 from tests.simulator.chaos.past.runs import play_history
 from tests.simulator.chaos.runs import Outcome, play
+from tests.simulator.chaos.scripts.runs import play_scripts
 
 # A run allocates millions of objects, so the default threshold would cause many full collections.
 GC_THRESHOLD: Final = 50_000
@@ -27,6 +28,7 @@ PLAYERS: Final[dict[str, Callable[..., Outcome]]] = {
     "edits": play_edits,
     "events": play_outages,
     "history_events": play_history,
+    "script_events": play_scripts,
 }
 
 

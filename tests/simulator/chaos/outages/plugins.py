@@ -43,9 +43,7 @@ class Bookings(FSM, name="acme.bookings"):
     @applies
     def expire(self, context: Context, key: str, clock: str, due_ns: int, links: int, link_s: int) -> None:
         name = key.rpartition("/")[0]
-        if clock == "wall" and context.wall_ns < due_ns:  # the clock was set back
-            context.schedule(key, due_ns, Bookings.expire(key, clock, due_ns, links, link_s), clock="wall")
-        elif links:
+        if links:
             due_ns += link_s * SECOND_NS
             if link_s * SECOND_NS <= GAP_NS:  # after a shorter pause, an overdue timer with the same key is delayed
                 key += "+"
