@@ -269,6 +269,33 @@ def test_wall_time_runs_on_if_one_of_two_clocks_is_wrong(voters: int, error_s: i
         assert abs(cluster_clock.stamp()[1] - began_ns - second * SECOND_NS) <= WALL_BOUND_NS
 
 
+@pytest.mark.parametrize("error_s", [-7_200, 7_200])
+def test_the_error_of_a_leader_with_a_wrong_clock_does_not_add_up_over_its_terms(error_s: int) -> None:
+    clock = HandClock()
+    cluster_clock, times_ns = ClusterClock(clock, ELECTION_NS), (0, clock.wall)
+    clock.wall += error_s * SECOND_NS
+    for term in range(2, 22):
+        cluster_clock.start_leading(term, LogEnd({term - 1}, *times_ns))
+        for _ in range(5):
+            clock.advance(1)
+            cluster_clock.confirmed([0], [right_ns := clock.wall - error_s * SECOND_NS])
+            times_ns = cluster_clock.stamp()
+            assert abs(times_ns[1] - right_ns) <= WALL_BOUND_NS
+
+
+@pytest.mark.parametrize("silent_voters", [0, 1])
+def test_a_leader_whose_clock_is_ahead_and_fast_brings_no_date_early(silent_voters: int) -> None:
+    clock = HandClock()
+    cluster_clock, began_ns = ClusterClock(clock, ELECTION_NS), clock.wall
+    clock.wall += 7_200 * SECOND_NS
+    cluster_clock.start_leading(2, LogEnd({1}, 0, began_ns))
+    for second in range(1, 1_000):
+        clock.advance(1.005)
+        leads_ns, right_ns = [-second * 5_000_000, *[0] * silent_voters], began_ns + second * SECOND_NS
+        cluster_clock.confirmed(leads_ns, [right_ns], 2 + silent_voters)
+        assert abs(cluster_clock.stamp()[1] - right_ns) <= WALL_BOUND_NS
+
+
 def test_wall_time_follows_two_voters_that_agree() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)
