@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from tauraft.engine.bridge.scopes import loop_here
 from tauraft.engine.engine import Engine
-from tauraft.engine.reentry import loop_here
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives

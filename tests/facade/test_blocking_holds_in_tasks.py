@@ -14,9 +14,8 @@ from anyio.lowlevel import checkpoint
 from asgiref.sync import sync_to_async
 
 from tauraft import errors, holds
-from tauraft.engine import reentry
 from tauraft.fsm.holds import QueuePosition
-from tauraft.holds import blocking
+from tauraft.holds import acquisitions, blocking
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.async_tests import on_both_backends
@@ -262,7 +261,7 @@ def test_a_context_forgets_its_released_holds(cluster):
     def lock_many_names():
         for number in range(50):
             assert enters(cluster.lock(str(number), reentrant="task"))
-        return len(reentry._acquired.get())
+        return len(acquisitions._shared.get())
 
     assert contextvars.Context().run(lock_many_names) < 10
 

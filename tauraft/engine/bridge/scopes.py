@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from contextlib import suppress
 from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -72,3 +73,12 @@ def scope_here() -> int:
         return task_number()
     except RuntimeError:
         return thread_number()
+
+
+def loop_here() -> object:
+    """Return an object that identifies the asyncio or trio loop that runs in this thread, or None."""
+    if (loop := asyncio_loop_here()) is not None:
+        return loop
+    with suppress(KeyError, AttributeError, RuntimeError):  # trio is not imported, half imported or not running
+        return sys.modules["trio.lowlevel"].current_trio_token()
+    return None
