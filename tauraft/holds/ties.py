@@ -18,18 +18,19 @@ from tauraft.handle import Work, never_collect
 from tauraft.util.logs import get_logger
 
 if TYPE_CHECKING:
+    from tauraft.engine.bridge import SignalState
     from tauraft.holds.acquisitions import Acquisition, LocalOwner
     from tauraft.holds.transactions import DatabaseTransaction
 
 logger: Final = get_logger("tauraft")
 
-type Key = tuple[object, object]  # a cluster object, and what it holds
+type Key = tuple[Any, object]  # a cluster object, and what it holds
 
 
 class Ties:
     """The open transactions that have written under one grant. They have the strong references to its acquisition."""
 
-    __slots__ = ("_releaser", "held", "is_undone", "keeping", "kept_by", "writers")
+    __slots__ = ("_releaser", "confirmed", "held", "is_undone", "keeping", "kept_by", "writers")
 
     def __init__(self, held: Acquisition) -> None:
         self.held: Callable[[], Any] = ref(held)
@@ -38,6 +39,7 @@ class Ties:
         self.kept_by: tuple[object, ...] = ()  # the clients of the transactions that kept it at its last release
         # While the hold is kept, this has one item. The thread that pops it settles the hold or takes it again.
         self.keeping: list[tuple[Key, Work]] = []
+        self.confirmed: SignalState | None = None  # set when the cluster has answered the result or acknowledgement
         self._releaser: LocalOwner | None = None
         never_collect(self)  # only an open transaction leads back to it
 
@@ -57,7 +59,7 @@ class Ties:
 
     def goes_back_to(self, caller: LocalOwner) -> bool:
         """Return whether ``caller`` may take the kept hold again, because it would otherwise wait for itself."""
-        return self._releaser is caller or all(one.is_here for one in self.keepers())
+        return all(one.is_here or (self._releaser is caller and one.may_be_lent()) for one in self.keepers())
 
     def keep(self, held: Acquisition, key: Key, releaser: LocalOwner) -> None:
         """Leave ``held`` to the tied transactions. ``kept_here(key)`` finds it until they end."""
@@ -71,7 +73,10 @@ class Ties:
             # A transaction that is waiting for this hold would wait for itself. If it has only lent a hold that it
             # keeps to another caller, its rows still need that hold, so its wait must time out instead.
             callers = (held._owner,) if transaction.client in kept_by else tuple(transaction.callers)
-            if any(key in caller.waits_for and caller in transaction.callers for caller in callers):
+            if any(
+                (getattr(key[0], "namespace", None), key[1]) in caller.waits_for and caller in transaction.callers
+                for caller in callers
+            ):
                 self.writers.pop(transaction, None)
         self.settle_if_free()  # another thread may also have committed meanwhile
 
@@ -90,8 +95,8 @@ class Ties:
             return
         leaving = held._tenure.leaving()  # a ``close`` in another thread must find the command
         try:
-            if self.take() and (cost := held._settle(not self.is_undone)) and self.is_undone:
-                logger.warning("%s, because a database transaction that had written under it did not commit", cost)
+            if self.take():
+                self.confirmed = held._settle(not self.is_undone)
         except errors.TauraftError as error:  # raising it would make a committed transaction look failed
             logger.warning("the cluster has not confirmed the end of %s: %s", held._describe(), error)
         finally:

@@ -10,17 +10,24 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from datetime import timedelta
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from weakref import WeakSet
 
 from tauraft import errors
-from tauraft.engine.bridge.scopes import thread_number
+from tauraft.engine.bridge.scopes import has_ended, loop_here, thread_number
 from tauraft.holds.acquisitions import Acquisition, LocalOwner, ties_here
 from tauraft.holds.ties import Key, Ties, logger
+from tauraft.types import as_seconds
 
 WAIT_LIMIT_S: Final = 30.0  # for a wait that may be part of a deadlock which neither the database nor the cluster sees
+CONFIRMATION_S: Final = 10.0  # how long a blocking commit waits for the cluster, after which the engine goes on trying
 IDLE_LIMIT_S: Final = 60  # how long a transaction that may have been abandoned keeps its holds
+_ADVICE: Final = (
+    "An open database transaction of this process keeps its rows, and the holds under which it has written. Commit it "
+    f"first, or acquire before you write. Without timeout=, such a wait is limited to {WAIT_LIMIT_S:g} s."
+)
 
 _KEYWORD: Final = re.compile(r"(?:[\s(]|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
 _COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/|;", re.DOTALL)
@@ -41,30 +48,28 @@ def kept_here(key: Key) -> list[Ties]:
 
 
 @contextmanager
-def waiting_for(holder: object, *resources: str, timeout: float | None) -> Iterator[float | None]:
+def waiting_for(holder: object, *resources: str, timeout: float | timedelta | None) -> Iterator[float | None]:
     """Enclose a wait for ``resources``, such as ``"lock 'a'"``, and yield the timeout that the wait must use.
 
     That is ``timeout``, or 30 s if it is None and the wait may deadlock with a database transaction. ``acquire_hold``
     already does this. Call ``kept_holds`` inside the block, so that a hold which is kept meanwhile is not missed.
     """
+    timeout = as_seconds(timeout)
     if not _blocking:
         yield timeout
         return
     caller, keys = LocalOwner.here(), tuple((holder, resource) for resource in resources)
+    is_blocking = any(one.is_here for one in _blocking)
     # A transaction that any thread may end can be the caller's, or can need the caller's thread of a pool to commit.
-    is_limited = timeout is None and any(
-        one.is_here or (one.thread is None and any(map(one.kept_as, keys))) for one in _blocking
-    )
+    is_kept = any(one.thread is None and one.kept_as(key) for one in _blocking for key in keys)
     earlier = caller.waits_for
     try:
-        caller.waits_for += keys
-        yield WAIT_LIMIT_S if is_limited else timeout
+        # The hold may have been acquired through another object of the same cluster.
+        caller.waits_for += tuple((getattr(holder, "namespace", None), resource) for resource in resources)
+        yield WAIT_LIMIT_S if timeout is None and (is_blocking or is_kept) else timeout
     except (errors.WaitTimeout, errors.Deadlock, errors.UpgradeRefused) as error:
-        if is_limited:
-            error.add_note(
-                "An open database transaction keeps its rows, and the holds under which it has written, so this wait "
-                f"is limited to {WAIT_LIMIT_S:g} s. Commit first, acquire before you write, or pass timeout=."
-            )
+        if (is_blocking or is_kept) and _ADVICE not in getattr(error, "__notes__", ()):
+            error.add_note(_ADVICE)
         raise
     finally:
         caller.waits_for = earlier
@@ -85,7 +90,7 @@ class DatabaseTransaction:
     subclass sets ``thread`` to None and overrides ``activity``.
     """
 
-    def __init__(self, client: object, database: object) -> None:
+    def __init__(self, client: Any, database: object) -> None:
         self.client, self.database = client, database
         self.thread: int | None = thread_number()
         self.callers: set[LocalOwner] = set()  # those that have written in it
@@ -100,6 +105,13 @@ class DatabaseTransaction:
     @property
     def is_here(self) -> bool:
         return self.thread == thread_number() or LocalOwner.here() in self.callers
+
+    def may_be_lent(self) -> bool:
+        """Return whether the caller may have let helpers write in this transaction, and may end it itself.
+
+        A task that is still running ends its own transaction, so the caller can wait for that.
+        """
+        return all(caller.scope == caller.thread or has_ended(caller.scope) for caller in tuple(self.callers))
 
     def has_writes(self) -> bool:
         """Return False if what the transaction has recorded turns out to change nothing."""
@@ -206,6 +218,10 @@ class DatabaseTransaction:
                 settlements.callback(self._untie, ties, is_committed=is_committed)
             for ties in tied if is_committed and is_final else ():
                 ties.check(self, has_committed=True)
+        # A job's process may exit right after its commit, and the work would be repeated. An event loop must not block.
+        for ties in tied if is_committed and loop_here() is None else ():
+            if ties.confirmed is not None and not ties.confirmed.wait_blocking(CONFIRMATION_S):
+                break
 
     def _untie(self, ties: Ties, *, is_committed: bool = False) -> None:
         if ties.writers.pop(self, None) is not None:

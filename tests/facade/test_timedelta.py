@@ -67,7 +67,7 @@ def test_every_parameter_that_takes_seconds_is_annotated_with_timedelta():
 def claim_of(client, name, stack):
     client.queue(name).put("x")
     claim = client.queue(name).claim()
-    stack.callback(lambda: claim._is_over or claim.ack())
+    stack.callback(lambda: claim._is_released or claim.ack())
     return claim
 
 
