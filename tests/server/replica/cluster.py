@@ -94,7 +94,7 @@ class Node:
             "/raft/test",
             cluster.clock,
             Random(cluster.random.getrandbits(32)),
-            load_plugins(()),
+            load_plugins((), lazily=True),
             TIMING,
             Whereabouts((), self.me.peer_id, self.me.peer_id, "disk"),
             lambda why: save_halted(self.files, "/node", why),

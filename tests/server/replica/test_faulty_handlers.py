@@ -150,7 +150,7 @@ class Rig:
 
 @pytest.fixture
 def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
-    monkeypatch.setattr("tests.server.replica.cluster.load_plugins", lambda names: load_plugins([Mill, Oven]))
+    monkeypatch.setattr("tests.server.replica.cluster.load_plugins", lambda *_, **__: load_plugins([Mill, Oven]))
     monkeypatch.setattr(guard, "WAIT_S", 0.002)
     WORK.clear()
     return Rig()

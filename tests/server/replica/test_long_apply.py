@@ -47,7 +47,10 @@ def submit(cluster: Cluster) -> Callable[[Any], None]:
 
 
 def keys_of(cluster: Cluster, letter: str) -> Any:
-    return cluster[letter].machine.tables["tauraft.kv/kv"]
+    try:
+        return cluster[letter].machine.tables["tauraft.kv/kv"]
+    except KeyError:  # a replica loads the plugin when it applies the first put
+        return ()
 
 
 def slow_down(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, letters: str, seen: Callable[[], object]) -> None:
