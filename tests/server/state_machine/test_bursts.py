@@ -281,7 +281,7 @@ def test_an_outage_during_a_burst_makes_every_command_wait(seconds):
 
 @pytest.mark.slow
 @pytest.mark.untimed
-def test_a_command_that_waits_for_timers_times_out_and_has_no_effect():
+def test_a_command_that_waits_for_a_burst_times_out_and_has_no_effect():
     with SimulatedCluster(replicas=1, plugins=[Seats]) as cluster:
         client = cluster.client()
         client.submit(Seats.reserve("a", 0, 80 * AT_ONCE, 1))
@@ -293,3 +293,19 @@ def test_a_command_that_waits_for_timers_times_out_and_has_no_effect():
             with pytest.raises(Unavailable, match=r"overdue timers.*nothing was applied"):
                 client.submit(Seats.lease(60))
         assert client.submit(Seats.lease(60))
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_a_command_outlasts_the_default_timeout_behind_the_timers_of_an_outage():
+    with SimulatedCluster(replicas=1, plugins=[Seats]) as cluster:
+        cluster.client().submit(Seats.reserve("a", 0, 80 * AT_ONCE, 10))
+        cluster.kill(0)
+        cluster.advance(60)
+        with slow_entries(cluster.world):
+            cluster.restart(0)
+            cluster.world.nodes[0].slow_disk(lambda: 0.2)
+            client = cluster.client()
+            with pytest.raises(WaitTimeout):
+                client.submit(Seats.count(), timeout=1)
+            assert client.submit(Seats.count()) == 0

@@ -54,8 +54,11 @@ class Answers:
         if sequence in session.tickets:
             if names_of(session.tickets[sequence].payload) != _DEFERRED:
                 return StoredState.WAITING
-            is_held_off = (SYSTEM, deferred_timer_key(session_id, sequence)) in self._state.system.timer_places
-            return StoredState.DEFERRED if is_held_off else StoredState.POSTPONED
+            system = self._state.system
+            is_held_off = (SYSTEM, deferred_timer_key(session_id, sequence)) in system.timer_places
+            is_recovering = any(cutoff.follows_gap and not cutoff.is_burst for cutoff in system.passes.rows.values())
+            is_deferred = is_held_off or (is_recovering and not self._state.paused)
+            return StoredState.DEFERRED if is_deferred else StoredState.POSTPONED
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_run(self, session: Session, sequence: int) -> bool:
