@@ -117,7 +117,7 @@ class _Run:
 
     async def _linger(self, client: SimulatedClient) -> None:
         """Perhaps run for long enough to see a dead process's session or a hold-off end."""
-        machine = (await self._world.wait_for_leader()).replica.machine
+        machine = (await self._world.wait_for_leader()).assemblies[self._world.namespace].replica.machine
         if self._random.random() < 0.5:
             await trio.sleep(SESSION_TTL_S * (len(machine.sessions) > 1) * self._random.uniform(0.7, 1.3))
             await trio.sleep(HOLD_OFF_S * (HOLD_OFF in machine.system.timer_places) * self._random.uniform(0.5, 1.1))
@@ -153,7 +153,7 @@ class _Run:
     async def _stop(self) -> float:
         """Stop all members, and let time pass. Return how much of it the cluster clock must count."""
         world, random, time = self._world, self._random, self._time
-        machine = (await world.wait_for_leader()).replica.machine
+        machine = (await world.wait_for_leader()).assemblies[self._world.namespace].replica.machine
         is_waited_for = bool(len(machine.sessions) or machine.system.timers.rows)
         kill, reboot, restore = (self._happens(name, chance) for name, chance in ENDINGS.items())
         backup = await self._take_backup() if restore else None
