@@ -62,7 +62,7 @@ class Ties:
         return all(one.is_here or (self._releaser is caller and one.may_be_lent()) for one in self.keepers())
 
     def keep(self, held: Acquisition, key: Key, releaser: LocalOwner) -> None:
-        """Leave ``held`` to the tied transactions. ``kept_here(key)`` finds it until they end."""
+        """Leave ``held`` to the tied transactions. ``kept_holds(*key)`` finds it until they end."""
         self.held, self.is_undone = ref(held), False
         self._releaser = None if sys.exception() else releaser  # the thread of a cancelled block may still work
         kept_by, self.kept_by = self.kept_by, tuple(one.client for one in self.keepers())
@@ -72,7 +72,7 @@ class Ties:
         for transaction in tuple(self.writers):
             # A transaction that is waiting for this hold would wait for itself. If it has only lent a hold that it
             # keeps to another caller, its rows still need that hold, so its wait must time out instead.
-            callers = (held._owner,) if transaction.client in kept_by else tuple(transaction.callers)
+            callers = (held._local_owner,) if transaction.client in kept_by else tuple(transaction.callers)
             if any(
                 (getattr(key[0], "namespace", None), key[1]) in caller.waits_for and caller in transaction.callers
                 for caller in callers

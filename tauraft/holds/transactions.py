@@ -41,10 +41,13 @@ _READS: Final = frozenset(
 _blocking: Final[WeakSet[DatabaseTransaction]] = WeakSet()  # the open transactions for which others may be waiting
 
 
-def kept_here(key: Key) -> list[Ties]:
-    """Return the kept holds with this ``key`` that the caller may take again."""
-    kept = {ties: None for transaction in _blocking for ties in transaction.kept_as(key)} if _blocking else ()
-    return [ties for ties in kept if ties.goes_back_to(LocalOwner.here())]
+def kept_holds(holder: object, what: str) -> list[Any]:
+    """Return the released holds on ``what``, such as ``"lock 'a'"``, that the caller's database transaction keeps.
+
+    Call ``_take_again()`` on one of them instead of waiting for it.
+    """
+    kept = {ties: None for one in _blocking for ties in one.kept_as((holder, what))} if _blocking else ()
+    return [ties.held() for ties in kept if ties.goes_back_to(LocalOwner.here())]
 
 
 @contextmanager
@@ -73,6 +76,18 @@ def waiting_for(holder: object, *resources: str, timeout: float | timedelta | No
         raise
     finally:
         caller.waits_for = earlier
+
+
+def before_statement(client: object, database: object) -> None:
+    """Raise if the caller has taken a hold again that another client keeps, whose rows ``client`` cannot see."""
+    for ties in ties_here() if _blocking else ():
+        for other in ties.keepers() if ties.kept_by else ():
+            if other.client != client and other.client in ties.kept_by and other.database in (None, database):
+                raise errors.InvalidArgument(
+                    f"this statement would read old rows: another session or connection has written under "
+                    f"{ties.held()._describe()}, and keeps it because its transaction is still open. End that "
+                    "transaction before you acquire again, or use one session for both blocks"
+                )
 
 
 def is_write(statement: str) -> bool:
@@ -123,18 +138,6 @@ class DatabaseTransaction:
 
     def kept_as(self, key: Key) -> list[Ties]:
         return [ties for ties in tuple(self._kept.get(key, ())) if ties.keeping and self in ties.writers]
-
-    @staticmethod
-    def before_statement(client: object, database: object) -> None:
-        """Raise if the caller has taken a hold again that another client keeps, whose rows ``client`` cannot see."""
-        for ties in ties_here() if _blocking else ():
-            for other in ties.keepers() if ties.kept_by else ():
-                if other.client != client and other.client in ties.kept_by and other.database in (None, database):
-                    raise errors.InvalidArgument(
-                        f"this statement would read old rows: another session or connection has written under "
-                        f"{ties.held()._describe()}, and keeps it because its transaction is still open. End that "
-                        "transaction before you acquire again, or use one session for both blocks"
-                    )
 
     def executed(self, statement: str, flushed: DatabaseTransaction | None = None) -> None:
         """Record an SQL statement that has succeeded. It may send the changes that ``flushed`` has recorded."""
