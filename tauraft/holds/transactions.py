@@ -17,6 +17,7 @@ from weakref import WeakSet
 
 from tauraft import errors
 from tauraft.engine.bridge.scopes import has_ended, loop_here, thread_number
+from tauraft.fsm.holds import WouldWait
 from tauraft.holds.acquisitions import Acquisition, LocalOwner, ties_here
 from tauraft.holds.ties import Key, Ties, logger
 from tauraft.types import as_seconds
@@ -56,6 +57,7 @@ def waiting_for(holder: object, *resources: str, timeout: float | timedelta | No
 
     That is ``timeout``, or 30 s if it is None and the wait may deadlock with a database transaction. ``acquire_hold``
     already does this. Call ``kept_holds`` inside the block, so that a hold which is kept meanwhile is not missed.
+    Ctrl-C can interrupt the block's exit, so release in that case what the block has acquired.
     """
     timeout = as_seconds(timeout)
     if not _blocking:
@@ -70,7 +72,7 @@ def waiting_for(holder: object, *resources: str, timeout: float | timedelta | No
         # The hold may have been acquired through another object of the same cluster.
         caller.waits_for += tuple((getattr(holder, "namespace", None), resource) for resource in resources)
         yield WAIT_LIMIT_S if timeout is None and (is_blocking or is_kept) else timeout
-    except (errors.WaitTimeout, errors.Deadlock, errors.UpgradeRefused) as error:
+    except (errors.WaitTimeout, errors.Deadlock, errors.UpgradeRefused, WouldWait) as error:
         if (is_blocking or is_kept) and _ADVICE not in getattr(error, "__notes__", ()):
             error.add_note(_ADVICE)
         raise
