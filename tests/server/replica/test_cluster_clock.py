@@ -296,6 +296,18 @@ def test_a_leader_whose_clock_is_ahead_and_fast_brings_no_date_early(silent_vote
         assert abs(cluster_clock.stamp()[1] - right_ns) <= WALL_BOUND_NS
 
 
+def test_no_date_comes_early_when_a_voter_that_has_lost_time_stops_answering() -> None:
+    clock = HandClock()
+    cluster_clock, began_ns = ClusterClock(clock, ELECTION_NS), clock.wall
+    cluster_clock.start_leading(2, LogEnd({1}, 0, began_ns))
+    for second in range(1, 700):
+        clock.advance(1)
+        voters = 2 if second < 690 else 1
+        leads_ns, walls_ns = [0, -min(second, 600) * SECOND_NS], [clock.wall + 3_600 * SECOND_NS, clock.wall]
+        cluster_clock.confirmed(leads_ns[:voters], walls_ns[:voters], 3)
+        assert cluster_clock.stamp()[1] - clock.wall <= WALL_BOUND_NS
+
+
 def test_wall_time_follows_two_voters_that_agree() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)

@@ -81,7 +81,7 @@ class Desk(FSM, name="acme.desk"):
     served_ns: Table[int, int]
 
     @applies
-    def plan(self, context: Context, count: int, seconds: int, repeats: bool = False) -> None:
+    def plan(self, context: Context, count: int, seconds: float, repeats: bool = False) -> None:
         for number in range(count):
             context.schedule(f"{seconds}/{number}", timedelta(seconds=seconds), Desk.ring(number, repeats))
 
@@ -241,6 +241,20 @@ def test_other_commands_do_not_starve_one_that_waits_in_an_endless_burst():
     tick(hall, 1)
     serving = alice.run(Desk.serve())
     for number in range(20):
+        hall.now_ns += 1_000_000
+        hall.wall_ns += 1_000_000
+        alice.run(Desk.join(number))
+    assert serving.is_done
+
+
+def test_timers_that_become_due_during_a_burst_do_not_starve_a_command_that_waits():
+    hall = Harness(Desk)
+    alice = hall.open()
+    for step in range(20):
+        alice.run(Desk.plan(3 * AT_ONCE, 1 + step / 1_000))
+    tick(hall, 1)
+    serving = alice.run(Desk.serve())
+    for number in range(40):
         hall.now_ns += 1_000_000
         hall.wall_ns += 1_000_000
         alice.run(Desk.join(number))

@@ -56,9 +56,8 @@ class Answers:
                 return StoredState.WAITING
             system = self._state.system
             is_held_off = (SYSTEM, deferred_timer_key(session_id, sequence)) in system.timer_places
-            is_recovering = any(cutoff.follows_gap and not cutoff.is_burst for cutoff in system.passes.rows.values())
-            is_deferred = is_held_off or (is_recovering and not self._state.paused)
-            return StoredState.DEFERRED if is_deferred else StoredState.POSTPONED
+            is_busy = self._state.paused or any(cutoff.is_burst for cutoff in system.passes.rows.values())
+            return StoredState.POSTPONED if is_busy and not is_held_off else StoredState.DEFERRED
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_run(self, session: Session, sequence: int) -> bool:

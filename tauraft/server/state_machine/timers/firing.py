@@ -103,7 +103,7 @@ class Backlogs:
     def wall_was_set_back(self, wall_ns: int) -> None:
         """Set the cutoffs back too, so that no timer fires ahead of the corrected clock. Call this in an open scope."""
         for name, cutoff in list(self._cutoffs.items()):
-            self._cutoffs[name] = replace(cutoff, wall_ns=min(cutoff.wall_ns, wall_ns))
+            self._cutoffs[name] = replace(cutoff, wall_ns=min(cutoff.wall_ns, wall_ns), burst_start=None)
 
 
 class Firing:
@@ -141,7 +141,7 @@ class Firing:
     def end_bursts(self) -> None:
         """Make all commands wait for their plugin's overdue timers again. Call this after an outage."""
         for name, cutoff in list(self._system.passes.items()):
-            self._store(name, replace(cutoff, burst_order=0))
+            self._store(name, replace(cutoff, burst_start=None))
 
     def keep_up(self, count: int) -> None:
         """Fire ``count`` more timers of each plugin that does not delay its commands, which have just set that many."""
@@ -192,14 +192,15 @@ class Firing:
                 self._scheduler.run_postponed_command(waiting[1])
             else:
                 is_behind = waiting is not None or timers.first_due(name, state.wall_ns, state.data_ns) is not None
-                cutoff = self._new_cutoff(name, cutoff.burst_order) if is_behind else None
+                cutoff = self._new_cutoff(name, continues_burst=cutoff.is_burst) if is_behind else None
                 continue
             count -= 1
         backlogs.running = None
-        if cutoff is not None and cutoff.is_burst:
+        if cutoff is not None and cutoff.burst_start is not None:
             backlogs.timer_limits[name] = timers.count_of(name) + fired // 2
-            if due is not None and due.order > cutoff.burst_order and self._first_waiting(name) is not None:
-                cutoff = replace(cutoff, burst_order=0)  # other commands could move it forever, and starve this one
+            # Other commands could move the cutoff for as long as further timers become due, and starve one that waits.
+            if due is not None and self._first_waiting(name) and not timers.first_due(name, *cutoff.burst_start):
+                cutoff = replace(cutoff, burst_start=None)
         self._store(name, cutoff)
 
     def _fire(self, due: DueTimer) -> bool:
@@ -227,14 +228,14 @@ class Firing:
     def _first_waiting(self, name: str) -> tuple[tuple[str, int], PostponedCommand] | None:
         return next(self._system.waiting_commands.under(name), None)
 
-    def _new_cutoff(self, name: str, burst_order: int = 0) -> Cutoff:
+    def _new_cutoff(self, name: str, *, continues_burst: bool = False) -> Cutoff:
         state = self._state
         first = self._timers.first_due(name, state.wall_ns, state.data_ns)
         follows_gap = first is not None and state.wall_ns - first.wall_ns > GAP_NS
         # The timers that have become due during a long burst are late too, but not because of an outage.
-        if not (burst_order or follows_gap or is_bundled(name)) and state.level >= levels.SERVES_BURSTS:
-            burst_order = self._timers.order
-        return Cutoff(state.wall_ns, state.data_ns, state.revision, follows_gap, burst_order)
+        is_burst = continues_burst or not (follows_gap or is_bundled(name) or state.level < levels.SERVES_BURSTS)
+        times_ns = state.wall_ns, state.data_ns
+        return Cutoff(*times_ns, state.revision, follows_gap, times_ns if is_burst else None)
 
     def _store(self, name: str, cutoff: Cutoff | None) -> None:
         cutoffs = self._system.passes
