@@ -16,7 +16,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from tauraft import errors
-from tauraft.engine.bridge.scopes import has_ended, loop_here, thread_number
+from tauraft.engine.bridge.scopes import loop_here, thread_number
 from tauraft.fsm.holds import WouldWait
 from tauraft.holds.acquisitions import Acquisition, LocalOwner, ties_here
 from tauraft.holds.ties import Key, Ties, logger
@@ -27,7 +27,8 @@ CONFIRMATION_S: Final = 10.0  # how long a blocking commit waits for the cluster
 IDLE_LIMIT_S: Final = 60  # how long a transaction that may have been abandoned keeps its holds
 _ADVICE: Final = (
     "An open database transaction of this process keeps its rows, and the holds under which it has written. Commit it "
-    f"first, or acquire before you write. Without timeout=, such a wait is limited to {WAIT_LIMIT_S:g} s."
+    "first, acquire before you write, or start the task that writes outside the hold's block. Without timeout=, such a "
+    f"wait is limited to {WAIT_LIMIT_S:g} s."
 )
 
 _KEYWORD: Final = re.compile(r"(?:[\s(]|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
@@ -49,6 +50,12 @@ def kept_holds(holder: object, what: str) -> list[Any]:
     """
     kept = {ties: None for one in _blocking for ties in one.kept_as((holder, what))} if _blocking else ()
     return [ties.held() for ties in kept if ties.goes_back_to(LocalOwner.here())]
+
+
+def was_left_to_transaction(holder: object, what: str) -> bool:
+    """Return whether a transaction keeps a hold on ``what``, or may not have sent its release yet."""
+    left = (ties.held() for one in _blocking for ties in tuple(one._kept.get((holder, what), ())))
+    return bool(_blocking) and any(held is not None and held._tenure.ties is None for held in left)
 
 
 @contextmanager
@@ -82,7 +89,7 @@ def waiting_for(holder: object, *resources: str, timeout: float | timedelta | No
 
 def before_statement(client: object, database: object) -> None:
     """Raise if the caller has taken a hold again that another client keeps, whose rows ``client`` cannot see."""
-    for ties in ties_here() if _blocking else ():
+    for ties in ties_here() if any(one._kept for one in _blocking) else ():
         for other in ties.keepers() if ties.kept_by else ():
             if other.client != client and other.client in ties.kept_by and other.database in (None, database):
                 raise errors.InvalidArgument(
@@ -126,9 +133,9 @@ class DatabaseTransaction:
     def may_be_lent(self) -> bool:
         """Return whether the caller may have let helpers write in this transaction, and may end it itself.
 
-        A task that is still running ends its own transaction, so the caller can wait for that.
+        Any other thread ends its own transaction, so the caller can wait for that.
         """
-        return all(caller.scope == caller.thread or has_ended(caller.scope) for caller in tuple(self.callers))
+        return LocalOwner.last_thread() in self.callers
 
     def has_writes(self) -> bool:
         """Return False if what the transaction has recorded turns out to change nothing."""
@@ -216,9 +223,10 @@ class DatabaseTransaction:
     def end(self, *, is_committed: bool, is_final: bool = True) -> None:
         """Settle the holds that only this transaction still keeps. Raise if one was lost during its final commit."""
         tied, self._tied, self._undo, self._savepoints = self._tied, {}, [], {}
-        self._kept, self._watchers, self.is_committing = {}, set(), False
-        _blocking.discard(self)
+        self._watchers, self.is_committing = set(), False
         with ExitStack() as settlements:  # it goes on with the others if one is interrupted
+            settlements.callback(self._kept.clear)  # these two run last, when the releases have been sent
+            settlements.callback(_blocking.discard, self)
             for ties in reversed(tied):
                 settlements.callback(self._untie, ties, is_committed=is_committed)
             for ties in tied if is_committed and is_final else ():

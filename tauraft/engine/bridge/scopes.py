@@ -56,20 +56,6 @@ def thread_number() -> int:
 class _ThreadLife:
     """An object that lives exactly as long as its thread, because only a thread-local variable refers to it."""
 
-    party = 0  # see ``party_of``
-
-
-def party_of(thread: int) -> int:
-    """Return the number by which the cluster's detection of deadlocks knows this thread. At first that is ``thread``."""
-    return getattr(_scopes.get(thread), "party", 0) or thread
-
-
-def change_party(thread: int) -> int:
-    """Make the cluster treat the coming requests of ``thread`` as those of another caller. Return an unused number."""
-    if (life := _scopes.get(thread)) is not None:
-        life.party = next(_numbers)
-    return next(_numbers)
-
 
 def has_ended(scope: int) -> bool:
     """Return whether the task or thread with this number has finished."""
