@@ -102,7 +102,7 @@ def test_a_frozen_program_runs_with_its_plugins_and_says_what_it_cannot_do(tmp_p
 
 
 def test_the_hook_covers_the_bundled_plugins_and_the_public_classes(monkeypatch: pytest.MonkeyPatch) -> None:
-    def collect_submodules(package: str, is_wanted) -> list[str]:
+    def collect_submodules(package: str, is_wanted=bool) -> list[str]:
         return [name for name in needed if name.partition(".")[0] == package and is_wanted(name)]
 
     needed = {*OWN_PLUGINS.values(), *tauraft._EXPORTS}

@@ -17,13 +17,17 @@ from tauraft import errors
 from tauraft.testing import MemoryCluster
 
 pytest.importorskip("sqlalchemy", reason="needs the package sqlalchemy")
-from sqlalchemy import create_engine, func, select
-from sqlalchemy.orm import Session
-
-from tests.integrations.test_sqlalchemy_transactions import Base, Sale
+from sqlalchemy import Column, Integer, create_engine, func, select
+from sqlalchemy.orm import Session, declarative_base
 
 LOCKS = ("stock", "till")
 STEPS = 300
+Base = declarative_base()
+
+
+class Sale(Base):
+    __tablename__ = "sales"
+    id = Column(Integer, primary_key=True)
 
 
 @dataclass(eq=False)

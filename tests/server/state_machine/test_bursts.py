@@ -11,7 +11,7 @@ from tauraft import Unavailable, WaitTimeout
 from tauraft.commands import Enqueue
 from tauraft.fsm import FSM, Context, QueryContext, Table, answers, applies
 from tauraft.protocol.system import Tick, Transaction
-from tauraft.server.state_machine import AT_ONCE, Behind
+from tauraft.server.state_machine import AT_ONCE, Behind, StoredState
 from tauraft.server.state_machine.handlers.context import wall_time_of
 from tauraft.testing import SimulatedCluster
 from tauraft_plugins.queues.fsm import Queues
@@ -289,6 +289,7 @@ def test_an_outage_during_a_burst_makes_every_command_wait(seconds):
     hall, alice = begin_burst()
     hall.stop(seconds)
     reply = alice.run(Seats.count())
+    assert hall.machine.answers.stored(alice.id, reply.sequence) is StoredState.DEFERRED, "no default timeout applies"
     finish(hall)
     assert reply.value == 0
 
