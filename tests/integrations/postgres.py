@@ -1,4 +1,4 @@
-"""Runs a private PostgreSQL for soak tests. `.ci/run soak` installs it and psycopg, and the tests fail without them."""
+"""Runs a private PostgreSQL for soak tests. `.ci/run soak` installs it and its drivers, and the tests fail without them."""
 
 from __future__ import annotations
 
