@@ -41,7 +41,8 @@ class Ties:
         self.keeping: list[tuple[Key, Work]] = []
         self.confirmed: SignalState | None = None  # set when the cluster has answered the result or acknowledgement
         self._releaser: LocalOwner | None = None
-        never_collect(self)  # only an open transaction leads back to it
+        for part in self, self.held, self.keeping:  # only an open transaction leads back to these
+            never_collect(part)
 
     def dissolve(self, *, keeps_writers: bool) -> None:
         """Forget all transactions, or with ``keeps_writers`` only those that turn out to have changed nothing."""

@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Final
 
 import pytest
+import sqlalchemy.orm  # noqa: F401  # with a database library, a hold has further records
 import trio
 
 from tauraft import Queue
