@@ -152,7 +152,7 @@ class SimulatedClock:
         return self.monotonic_ns() + self._slept_ns
 
     def boot_clock_id(self) -> str:
-        return f"boot {self._boots} of {self._machine}"
+        return f"boot {self._boots} of {self._machine}, offset {self._started_s}"  # as in a time namespace
 
     def wall_ns(self) -> int:
         now_s = max(self._world_s(), self.busy_until_s)

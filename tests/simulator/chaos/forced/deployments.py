@@ -30,7 +30,7 @@ async def scale_to_both_extremes(stage: Stage) -> None:
 
 @forces("stop counted for data")
 async def stop_a_sole_member(stage: Stage) -> None:
-    """Stop the last pod twice. The second start reads a clock that is ahead, which ``checkers.cluster_time`` watches."""
+    """Stop the last pod twice. The second start reads another boot clock, which is ahead and must not count."""
     async with _orchestrating(stage) as orchestrator:
         await orchestrator._scale_down(1)
         [pod] = orchestrator._pods
