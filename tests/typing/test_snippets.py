@@ -26,8 +26,10 @@ CHECKED_WHOLE = (
     "reference/plugin-reference.md",
     "plugins/plugin-versions.md",
 )
-# Flask is not in the development environment, and tests/docs/test_servers.py runs its page.
-OTHERS_DECORATORS = {
+MYPY_OPTIONS = {
+    # The project's settings skip SQLAlchemy's own types, so its base class is ``Any`` here.
+    "starlette.md": "# mypy: allow-subclassing-any\n",
+    # Flask is not in the development environment, and tests/docs/test_servers.py runs its page.
     "flask.md": "# mypy: allow-untyped-decorators, disable-error-code=import-not-found\n",
 }
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
@@ -51,7 +53,7 @@ def test_application_code_passes_mypy_strict(tmp_path: Path) -> None:
         for snippet in snippets(page, "python"):
             if snippet.mark in MARKS:
                 name = f"{page.stem}_{snippet.line}".replace("-", "_").replace(".", "_")
-                text = OTHERS_DECORATORS.get(page.name, "") + snippet.text
+                text = MYPY_OPTIONS.get(page.name, "") + snippet.text
                 (pages / f"{name}.py").write_text(text, encoding="utf-8")
     assert len(list(pages.iterdir())) >= 4
     done = subprocess.run(
