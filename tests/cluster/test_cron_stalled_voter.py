@@ -13,11 +13,12 @@ import tauraft
 from tests.polling import wait_until
 from tools.quick_python import QuickPython
 
+# With ``os.kill``, the main thread would get the signal, and the job could finish before the process stops.
 MEMBER = """
-import os, signal, sys, tauraft
+import signal, sys, tauraft
 directory, address, *peers = sys.argv[1:]
 cluster = tauraft.Cluster("/raft/app", data_dir=directory, listen=[address], peers=peers, expect=3, session_ttl=6, timeout=60)
-cluster.cron("@yearly", name="job")(lambda tick: tick.attempt == 1 and os.kill(os.getpid(), signal.SIGSTOP))
+cluster.cron("@yearly", name="job")(lambda tick: tick.attempt == 1 and signal.raise_signal(signal.SIGSTOP))
 with cluster:
     print(flush=True)
     sys.stdin.read()
